@@ -11,7 +11,8 @@ load       One publisher sends persistent messages of 1 KiB at a fixed rate, wit
 restore    A queue is filled with --gigabytes of such messages: all but the last 4 % before the
            backup starts, so that it has one base and a log. Each round times `menzil restore`,
            and a download of the same objects by four threads that sync each file. The page cache
-           is not dropped. It needs twice that size in free space.
+           is not dropped. It needs twice that size in free space. The backup has format 1, because
+           compression would leave almost nothing of the generator's bodies.
 promotion  A standby follows a server under the load above. The server is killed after --seconds,
            and `menzil ctl promote` is timed at once. It returns when the new server responds.
 backlog    The same command is timed on a standby that has caught up with the backup of `restore`.
@@ -36,6 +37,7 @@ from typing import NamedTuple
 
 import management
 from cluster import Node
+from mock_s3 import MockS3
 from object_stores import BUCKET, Minio, ObjectStore, SeaweedFs, isolated_environment
 
 from . import argument_parser, page
@@ -59,13 +61,8 @@ def main() -> None:
     parser = argument_parser(__doc__, write=False)
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
-    add("--store", choices=STORES, default="seaweedfs", help="(default: %(default)s)")
-    add("--store-apart", action="store_true", help="keep the store in memory, and give it only idle processor time")
-    add("--encrypt", action="store_true", help="use a key file")
-    add("--rate", type=int, default=20_000, help="messages per second (default: %(default)s)")
-    add("--seconds", type=float, default=40, help="of each run under load (default: %(default)s)")
+    add_load_options(parser)
     add("--gigabytes", type=float, default=10, help="of bodies in the large backup (default: %(default)s)")
-    add("--rounds", type=int, default=3, help="(default: %(default)s)")
     arguments = parser.parse_args()
     figures: Figures = {}
     if "load" in arguments.parts:
@@ -78,16 +75,31 @@ def main() -> None:
     print(page.markdown(["Figure", "Value"], [list(row) for row in figures.items()]))
 
 
+def add_load_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--store", choices=STORES, default="seaweedfs", help="(default: %(default)s)")
+    add("--store-apart", action="store_true", help="keep the store in memory, and give it only idle processor time")
+    add("--encrypt", action="store_true", help="use a key file")
+    add("--rate", type=int, default=20_000, help="messages per second (default: %(default)s)")
+    add("--seconds", type=float, default=40, help="of each run under load (default: %(default)s)")
+    add("--rounds", type=int, default=3, help="(default: %(default)s)")
+
+
 class Site:
     """A new store, and the servers that use it."""
 
-    def __init__(self, arguments: argparse.Namespace, store: ObjectStore) -> None:
-        self.binary, self.store, self.url = arguments.binary, store, f"s3://{BUCKET}/bench"
+    def __init__(self, arguments: argparse.Namespace, store: ObjectStore | MockS3, folder: Path) -> None:
+        self.binary, self._store, self.url = arguments.binary, store, f"s3://{BUCKET}/bench"
         self.key_settings, self.key_options = [], []
         if arguments.encrypt:
-            (key := store.folder / "key").write_text(os.urandom(32).hex())
+            (key := folder / "key").write_text(os.urandom(32).hex())
             self.key_settings, self.key_options = [f"backup_key_file={key}"], ["--key-file", str(key)]
         self.backup_flags = [f"--set={setting}" for setting in (f"backup_url={self.url}", *self.key_settings)]
+
+    @property
+    def store(self) -> ObjectStore:
+        assert isinstance(self._store, ObjectStore), "this measurement needs a real store"
+        return self._store
 
     @contextlib.contextmanager
     def server(self, has_backup: bool) -> Iterator[Node]:
@@ -135,11 +147,15 @@ class Site:
 @contextlib.contextmanager
 def new_site(arguments: argparse.Namespace) -> Iterator[Site]:
     with STORES[arguments.store](arguments.store_apart) as store:
-        environment = isolated_environment(store.port)
-        os.environ.clear()
-        os.environ.update(environment)
+        use_endpoint(store.port)
         store.wait_until_ready()
-        yield Site(arguments, store)
+        yield Site(arguments, store, store.folder)
+
+
+def use_endpoint(port: int) -> None:
+    environment = isolated_environment(port)
+    os.environ.clear()
+    os.environ.update(environment)
 
 
 def wait(condition: Callable[[], bool]) -> None:
@@ -226,6 +242,7 @@ def large_backup(arguments: argparse.Namespace) -> Figures:
     count = int(arguments.gigabytes * 1e9 / BODY_BYTES)
     in_log, figures = int(count * LOG_SHARE), {}
     with new_site(arguments) as site:
+        site.backup_flags.append("--set=backup_format=1")
         with site.server(False) as node:
             fill = f"{publisher(node)} --consumers=0 --keep"
             generate(site.binary, f"{fill} --name=base --messages={count - in_log}", WAIT_SECONDS)
