@@ -71,7 +71,8 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
         "Compare the backups with `menzil restore {store} --list`. To continue with the other one, \
          stop this server and keep its data directory; if the other server is lost, restore it with \
          `--from {id}`. To continue with this one, stop the other server, restore from its backup \
-         what you need, and delete that backup with `menzil backup {store} --remove {id} --force`. \
+         what you need, and, once clients have written to this server, delete that backup with \
+         `menzil backup {store} --remove {id} --force`. \
          To keep both servers, give this one a `backup_url` of its own."
     );
     let is_serious = matches!(rival.relation, Relation::Replaced | Relation::Diverged);

@@ -74,8 +74,7 @@ def test_a_returning_server_counts_only_once_clients_write_to_it(site, directory
     until(lambda: is_healthy(moved), "a backup of its own")
     assert not findings(moved, "backup_replaced") and not findings(moved, "backup_vanished")
     removal = re.search("`menzil (backup .*?)`", finding(new, "backup_conflict")["fix"])[1]
-    # The command waits until the backup has been unused for a minute.
-    (directory.path / re.search(r"--remove (\w+)", removal)[1]).rename(tmp_path / "removed")
+    menzil(*shlex.split(removal), "--yes", "--idle-seconds", 0)
     until(lambda: is_healthy(new) and not findings(new, "backup_conflict"), "the end of the conflict")
 
 

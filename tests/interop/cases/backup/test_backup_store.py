@@ -55,7 +55,7 @@ def test_collections_keep_their_documents_indexes_and_series(site, directory):
 def test_encrypted_objects_have_no_plain_text_and_need_their_key(site, directory, key_file, tmp_path):
     plain, secret = Directory(tmp_path / "plain"), b"confidential"
     for store, settings in (plain, {}), (directory, {"backup_key_file": key_file}):
-        node = site.start(store, **settings)
+        node = site.start(store, backup_format=1, **settings)  # Compression would also hide the text.
         add_rule(node.api(), "readings", "sensors/#")
         send(node, [("sensors/confidential", b'{"text": "confidential"}')])
         save(node, secret, queue="confidential")
