@@ -230,6 +230,22 @@ impl Writer {
         Ok(())
     }
 
+    /// Gives a cluster member whose manifests are lost the state of its last log object. It then
+    /// counts as a damaged part of its cluster's history, and not as an unknown history.
+    pub(crate) fn identify_member(&mut self, archive: &Archive) -> Result<(), Error> {
+        if let Some(log) = &self.last_log
+            && self.state.is_err()
+            && self.has_uploaded_base()
+        {
+            match archive.get_log(&self.id, log, &mut Vec::new()) {
+                Ok(entry) if entry.state.cluster.is_some() => self.state = Ok(entry.state),
+                Ok(_) | Err(Error::Damaged { .. } | Error::Unreadable(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the position after the newest log object.
     pub(crate) fn log_end(&self) -> LogPosition {
         let start = self.bases.last().map(BaseName::log_start);

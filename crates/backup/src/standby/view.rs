@@ -23,7 +23,8 @@ pub(super) struct View {
 impl View {
     pub(super) fn survey(&mut self, archive: &Archive) -> Result<(), Error> {
         let ids = archive.list_writer_ids()?;
-        self.writers = read_writers(archive, &ids)?;
+        self.read(archive, &ids)?;
+        self.writers.retain(|writer| ids.contains(&writer.id));
         self.ids = ids;
         Ok(())
     }
@@ -51,7 +52,10 @@ impl View {
 
     /// Reads these writers again.
     pub(super) fn read(&mut self, archive: &Archive, ids: &[String]) -> Result<(), Error> {
-        let writers = read_writers(archive, ids)?;
+        let mut writers = read_writers(archive, ids)?;
+        for writer in &mut writers {
+            writer.identify_member(archive)?;
+        }
         self.writers.retain(|writer| !ids.contains(&writer.id));
         self.writers.extend(writers);
         Ok(())

@@ -171,8 +171,10 @@ def test_an_idle_standby_backs_off_and_makes_two_requests_a_round(site, store, n
 def test_one_damaged_member_does_not_stop_the_standby_of_a_cluster(site, store):
     cluster = site.cluster(3, store)
     cluster.wait_until_replicated()
+    uploaded(*cluster)
     write(cluster.leader(), b"1")
-    damaged = next(one for one in cluster if one is not cluster.leader())
+    cluster.wait_until_replicated()
+    damaged = cluster.followers()[0]
     uploaded(*cluster)
     backup = status(damaged)["id"]
     lose(damaged)
@@ -186,6 +188,9 @@ def test_one_damaged_member_does_not_stop_the_standby_of_a_cluster(site, store):
     standby.follow(store.url, "--cluster", standby.cluster_address).catch_up()
     assert backup in str(state(standby)["warnings"])
 
+    for key in store.keys("base"):
+        if key.startswith(backup):
+            store.delete(key)
     # Let the copy of a second standby list a virtual host of which no member has a replica.
     lacking = site.standby()
     lacking.follow(store.url, "--cluster", lacking.cluster_address).catch_up()
