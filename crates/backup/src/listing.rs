@@ -15,6 +15,9 @@ use crate::survey::{Writer, read_writers};
 pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     let mut writers = read_writers(archive, &archive.list_writer_ids()?)?;
     admit_successors(archive, &mut writers)?;
+    for writer in &mut writers {
+        writer.identify_member(archive)?;
+    }
     // If no backup is readable, for example because the key is wrong, the listing itself fails.
     if let Some(newest) = writers.first()
         && newest.has_uploaded_base()

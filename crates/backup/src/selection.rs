@@ -19,6 +19,8 @@ pub struct Selection {
     pub(crate) writers: Vec<Writer>,
     /// The index in `writers` of the member that the user has named.
     pub(crate) named_index: Option<usize>,
+    /// All writers in the store that have a log, but no base yet.
+    pub(crate) unfinished: Vec<Writer>,
     /// The histories that the user's options have decided against.
     given_up: Vec<Summary>,
 }
@@ -44,6 +46,9 @@ impl Restore<'_> {
     pub fn select(&self, from: Option<&str>, command: &str) -> Result<Option<Selection>, Error> {
         let mut writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
         admit_successors(self.archive, &mut writers)?;
+        for writer in &mut writers {
+            writer.identify_member(self.archive)?;
+        }
         let (mut writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(Writer::has_uploaded_base);
         let all = Summary::of_writers(&writers);
@@ -75,6 +80,7 @@ impl Restore<'_> {
         Ok(Some(Selection {
             writers,
             named_index,
+            unfinished,
             given_up,
         }))
     }

@@ -49,6 +49,9 @@ impl Restore<'_> {
         given: Option<&Mirror>,
     ) -> Result<Sources, Error> {
         let mut members = self.read_members(selection, until, given)?;
+        if until == Until::End {
+            members.extend(members_without_base(selection));
+        }
         loop {
             let loss = describe_loss(&members, until);
             if let Some(loss) = &loss
@@ -230,6 +233,22 @@ impl Restore<'_> {
             others.unwrap_or_default()
         ))
     }
+}
+
+/// Returns the members whose first base is unfinished. Their logs may show later records.
+fn members_without_base(selection: &Selection) -> impl Iterator<Item = Member<'_>> {
+    selection.unfinished.iter().filter_map(|writer| {
+        let known = writer.unfinished.as_ref()?.cluster.clone()?;
+        (known.id == selection.writers.first()?.source_id()).then(|| Member {
+            writer,
+            known,
+            available: None,
+            reaches_point: true,
+            is_named: false,
+            mirror: None,
+            damage: Some(format!("backup {} has no base", writer.id)),
+        })
+    })
 }
 
 fn list_damage(members: &[Member<'_>]) -> String {

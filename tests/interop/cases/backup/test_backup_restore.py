@@ -11,7 +11,7 @@ import pytest
 
 import rawstream
 from command_line import binary, menzil
-from support.backups import lose, read, save, status, uploaded, write
+from support.backups import SMALL, lose, read, save, status, uploaded, write
 from support.bucket_cases import failed_restore, send
 from support.mock_store import site, store  # noqa: F401
 from support.polling import until
@@ -21,6 +21,11 @@ from support.series import documents
 STREAM = {"queue": "stream", "x-queue-type": "stream"}
 BODIES = [os.urandom(50_000) for _ in range(40)]
 REFUSED = {"status": 403, "code": "AccessDenied"}
+
+
+@pytest.fixture(autouse=True)
+def frequent_uploads(monkeypatch):
+    monkeypatch.setitem(SMALL, "backup_interval_ms", 100)
 
 
 def with_base(site, store, fill, **settings):
@@ -122,6 +127,10 @@ def test_a_cluster_is_restored_from_its_last_intact_member(site, store):
     lose(*cluster)
     for key in set(store.sizes()) - set(objects):
         store.delete(key)
+    # The loss of all its manifests does not make a member a separate history.
+    store.delete(manifest := store.keys("base")[0])
+    menzil("restore", store.url, "--data-dir", site.new().data)
+    store.put(manifest, objects[manifest])
     gaps = []
     for _ in range(3):
         said = menzil("restore", store.url, "--data-dir", site.new().data)
@@ -134,6 +143,20 @@ def test_a_cluster_is_restored_from_its_last_intact_member(site, store):
         store.delete(gaps[-1])
     assert 'virtual host "/"' in failed_restore(site, store)
     assert read(site.restore_cluster(store, "--partial"))[:1] == [b"1"]
+
+
+def test_records_that_only_a_member_without_a_base_has_need_partial(site, store):
+    store.fail("PUT .*/base/", after=1, **REFUSED)
+    cluster = site.cluster(3, store)
+    [manifest] = until(lambda: store.keys("base"), "the base of one member")
+    store.fail(f"PUT .*{manifest[:16]}", **REFUSED)
+    write(cluster.leader(), b"1")
+
+    def is_refused():
+        command = [binary(), "restore", store.url, "--data-dir", site.new().data]
+        return re.search(rb"has no base.*--partial", subprocess.run(command, capture_output=True, check=False).stderr)
+
+    until(is_refused, "the refusal of a restore")
 
 
 def test_a_gap_before_the_newest_base_is_found_and_not_offered(site, store):
@@ -218,7 +241,7 @@ def test_a_log_without_its_base_needs_partial(site, store):
     other.stop()
     store.fail("PUT .*/base/", **REFUSED)
     node.start()
-    until(lambda: write(node, b"2") or "/log/00000002" in store.keys("log")[-1], "a new generation")
+    until(lambda: write(node, b"2") or "/log/00000002" in str(store.keys("log")), "a new generation")
     lose(node)
     assert "base was not finished" in failed_restore(site, store)
     assert "the end of the backup" not in menzil("restore", store.url, "--list")
