@@ -31,33 +31,20 @@ pub(crate) fn choose(all: &[Summary]) -> Choice<'_> {
     let mut ranked: Vec<_> = all.iter().filter(|one| !is_outlasted(one)).collect();
     // Of two histories with the same writes, the earlier in this order is preferred.
     ranked.sort_by_key(|one| Reverse((one.error.is_none(), one.depth, one.time_ms, &one.id)));
-    match ranked.first() {
+    let first = match ranked.first() {
         None => return Choice::Nothing,
         Some(first) if first.error.is_some() => return Choice::One(first),
-        Some(_) => {}
-    }
+        Some(first) => first,
+    };
 
-    let mut kept: Vec<Candidate<'_>> = Vec::new();
-    for history in &ranked {
-        if !kept.iter().any(|one| one.replaces(history)) {
-            let candidate = Candidate::new(history, all);
-            kept.retain(|one| !candidate.replaces(one.history));
-            kept.push(candidate);
-        }
-    }
-    // What a dropped candidate had given up is a candidate again.
-    for history in &ranked {
-        if !kept.iter().any(|one| one.replaces(history)) {
-            kept.push(Candidate::new(history, all));
-        }
-    }
     let replaces_all = |history: &&Summary| {
         let candidate = Candidate::new(history, all);
         ranked.iter().all(|other| candidate.replaces(other))
     };
-    let kept: Vec<_> = kept.iter().map(|one| one.history).collect();
-    let Some(best) = kept.iter().copied().find(replaces_all) else {
-        return Choice::Conflict(kept);
+    // No history descends from the first, so a direct comparison with it excludes most candidates.
+    let mut candidates = ranked.iter().copied().filter(|one| one.outranks(first));
+    let Some(best) = candidates.find(replaces_all) else {
+        return Choice::Conflict(alternatives(&ranked, all));
     };
 
     // With the same writes, a history that consumers have used is better than an unused one.
@@ -72,6 +59,25 @@ pub(crate) fn choose(all: &[Summary]) -> Choice<'_> {
         .filter(is_more_used)
         .find(replaces_all);
     Choice::One(more_used.unwrap_or(best))
+}
+
+/// Returns histories that together account for all of `ranked`.
+fn alternatives<'a>(ranked: &[&'a Summary], all: &'a [Summary]) -> Vec<&'a Summary> {
+    let mut kept: Vec<Candidate<'_>> = Vec::new();
+    for history in ranked {
+        if !kept.iter().any(|one| one.replaces(history)) {
+            let candidate = Candidate::new(history, all);
+            kept.retain(|one| !candidate.replaces(one.history));
+            kept.push(candidate);
+        }
+    }
+    // What a dropped candidate had given up is a candidate again.
+    for history in ranked {
+        if !kept.iter().any(|one| one.replaces(history)) {
+            kept.push(Candidate::new(history, all));
+        }
+    }
+    kept.iter().map(|one| one.history).collect()
 }
 
 impl<'a> Candidate<'a> {
