@@ -161,6 +161,7 @@ def test_the_trial_of_a_cluster_ignores_the_original_nodes(site, store, tmp_path
         trial.init()
         assert len(records(trial)) == 1 and REFUSAL in Site(trial).failure("pull")
         assert read(trial) == [b"kept"] * 2 and not wire.was_contacted()
+    assert "trial" in trial.api().request("POST", "cluster/tokens").json["reason"]
 
 
 def test_a_failed_trial_cannot_be_started_and_marks_no_other_data(site, store):

@@ -22,6 +22,11 @@ struct JoinToken {
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/tokens", tag = "service",
     responses((status = 200, body = JoinToken))))]
 pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    if menzil_base::trial::is_active() {
+        return Err(ApiError::bad_request(
+            "no node can join a trial restore, because that node would start the links",
+        ));
+    }
     if let Some(cluster) = &node.cluster {
         // Without a leader, the change below fails with the reason.
         let _ = cluster

@@ -37,6 +37,9 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
         BackupState::Starting if status.id.is_some() => {
             "the backup cannot be restored yet, because its base is still being uploaded".to_owned()
         }
+        BackupState::Off if menzil_base::trial::is_active() => {
+            menzil_base::trial::REFUSAL.to_owned()
+        }
         BackupState::Off => "there is no continuous backup: backup_url is not set".to_owned(),
         BackupState::Starting => "the backup's store has not answered yet".to_owned(),
         BackupState::Behind => {
