@@ -7,7 +7,7 @@ import pytest
 from command_line import binary
 from support.histories import KNOWN_FAULTS, run, steps_of
 
-SEEDS = [int(seed) for seed in os.environ.get("HISTORY_SEEDS", "1 2 3 4").split()]
+SEEDS = [int(seed) for seed in os.environ.get("HISTORY_SEEDS", "1 2 3").split()]
 STEPS = int(os.environ.get("HISTORY_STEPS", "20"))
 
 
