@@ -15,6 +15,7 @@
 mod chunk;
 mod manifest;
 mod receiver;
+mod records;
 mod restore;
 mod sender;
 mod span;
@@ -36,6 +37,7 @@ use crate::error::OpenError;
 #[doc(hidden)]
 pub use self::{
     chunk::{Chunk, is_file_name},
+    records::{RecordSplitter, SplitRecord},
     tail::{BaseBackup, Extent, LogTail, TailPosition, TailStep},
     whole::{finalize_download, restore_downloaded},
 };
