@@ -1,7 +1,7 @@
 //! Decides which journal records are clients' writes.
 //!
-//! A start, an election, an expiry and an audit record must not count, because a server that was
-//! replaced produces them without clients. A record that cannot be decoded counts.
+//! A start, an election, an expiry, a will and an audit record must not count, because a server that
+//! was replaced produces them without clients. A record that cannot be decoded counts.
 
 use menzil_model::Fact;
 use menzil_model::fact::{Content, RemovalReason, SessionChange, StreamChange};
@@ -99,6 +99,19 @@ fn classify_group(facts: &[Fact]) -> Change {
             .map(classify_fact)
             .max()
             .unwrap_or(Change::Internal);
+    }
+    // Only a will is published in a record that also changes the state of a session.
+    if count(|fact| {
+        matches!(
+            fact,
+            Fact::Session {
+                change: SessionChange::State(_),
+                ..
+            }
+        )
+    }) > 0
+    {
+        return Change::Internal;
     }
     // An expired message is dead-lettered in the record that removes it.
     let expired = count(|fact| {

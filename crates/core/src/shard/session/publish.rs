@@ -403,7 +403,8 @@ impl Shard {
     }
 
     /// Returns the changes which record that a will was published, so that a restart does not
-    /// repeat it to durable recipients. They are empty for any other message.
+    /// repeat it to durable recipients, and a backup does not count it as a client's write. They are
+    /// empty for any other message.
     #[inline]
     fn will_removal_changes(
         &self,
@@ -413,7 +414,9 @@ impl Shard {
     ) -> SourceChanges {
         let is_durable_will = publisher.is_will()
             && admission.is_accepted()
-            && (route.has_durable_recipient || !route.queues.is_empty());
+            && (route.has_durable_recipient
+                || !route.queues.is_empty()
+                || admission.needs_journal_record());
         let mut facts = Vec::new();
         if is_durable_will {
             facts.extend(self.queues.will_removal_fact(publisher.session));
