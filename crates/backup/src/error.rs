@@ -1,6 +1,6 @@
 //! The error type of backups and restores.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -16,6 +16,8 @@ pub enum Error {
     Unreadable(String),
     /// A restore would lose records, so it needs the option `--partial`.
     Incomplete(String),
+    /// The store has no complete backup, but the log of backup `id` shows that its server had data.
+    Unfinished { id: String, descent: String },
     /// Several backups have clients' writes, so a restore needs the option `--from`.
     Ambiguous(String),
     /// The server has no key, although its earlier backup or another one in the store is encrypted.
@@ -27,6 +29,8 @@ pub enum Error {
     CannotResume,
     /// The backup's directory shares a file system with the data, which needs the remaining space.
     DataDiskShort,
+    /// The backup's directory is not a mount point, although `file` records that it was one.
+    Unmounted { directory: PathBuf, file: PathBuf },
     /// The store has refused a request, or has stayed unavailable while the request was retried.
     Store(menzil_objects::Error),
     /// Any other failure, such as an I/O error.
@@ -62,7 +66,17 @@ impl fmt::Display for Error {
                 "uploads are paused, because the backup shares a file system with the data \
                  directory and would raise the disk alarm; free some space, or move the backup",
             ),
+            Self::Unmounted { directory, file } => write!(
+                f,
+                "{} is no longer mounted; mount it, or delete {} to use the directory as it is",
+                directory.display(),
+                file.display()
+            ),
             Self::Store(error) => error.fmt(f),
+            Self::Unfinished { id, descent } => write!(
+                f,
+                "there is no complete backup, and backup {id} ({descent}) cannot be restored: {id}/base/ has no manifest, because its first upload was not finished. If its data directory still exists, start the server on that"
+            ),
             Self::PointNotCovered => {
                 f.write_str("the restore point is outside the range of the backup")
             }

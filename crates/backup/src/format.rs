@@ -90,6 +90,9 @@ pub(crate) struct State {
     pub(crate) node: String,
     /// Whether `menzil backup` took the backup, which then has no log.
     pub(crate) is_single: bool,
+    /// If `is_single` is true, the ID of the continuous backup that the server had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) taken_of: Option<String>,
     /// Whether the node is a member of a cluster.
     pub(crate) is_member: bool,
     pub(crate) has_collections: bool,

@@ -8,11 +8,13 @@
 //! Invariants:
 //! - Batch numbers are compared only within one writer, where they always increase.
 //! - A part of the journal that could not be examined counts as a write.
-//! - Times decide only about backups that have no descent, and between equivalent histories.
+//! - Times decide only about backups that have no descent or cannot be read, and between
+//!   equivalent histories.
 
 mod choice;
 mod descent;
 pub(crate) mod facts;
+mod start;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -24,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::State;
 pub(crate) use choice::{Choice, choose, describe_conflict};
 pub(crate) use descent::{Descent, HistoryFile};
+pub use start::Start;
 pub(crate) use summary::Summary;
 
 /// A writer's descent, and what clients have written to it.
@@ -41,6 +44,10 @@ pub(crate) struct History {
     pub(crate) others: BTreeMap<String, Account>,
     /// The IDs of the latest clusters among the ancestors, newest first.
     pub(crate) clusters: Vec<String>,
+    /// Whether an ancestor started empty beside other backups.
+    pub(crate) has_empty_start: bool,
+    /// An unreadable writer that ended by this time was replaced while it could still be read.
+    pub(crate) replaced_until_ms: u64,
 }
 
 /// How a writer began.

@@ -48,6 +48,7 @@ pub(crate) struct PreviousIdentity {
     pub(crate) id: String,
     pub(crate) is_same_directory: bool,
     pub(crate) is_encrypted: bool,
+    pub(crate) runs: Vec<u64>,
 }
 
 /// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after
@@ -59,6 +60,9 @@ pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
             id: previous.id,
             is_encrypted: previous.is_encrypted,
             is_repaired: true,
+            runs: previous.runs,
+            // The repaired journal may use their batch numbers again.
+            starts: Vec::new(),
             ..HistoryFile::load(data_dir).unwrap_or_default()
         };
         // A full disk must not prevent the repair. The new backup then counts as a copy.
@@ -106,6 +110,7 @@ impl Identity {
                 .next()
                 .is_some_and(|fingerprint| !fingerprint.is_empty()),
             id: self.id,
+            runs: self.runs,
         }
     }
 
@@ -118,6 +123,11 @@ impl Identity {
         self.id = new_writer_id();
         self.runs = Vec::new();
         self.has_base = false;
+    }
+
+    /// Whether a process other than `run` may have sent objects under this ID.
+    pub(crate) fn has_other_runs(&self, run: u64) -> bool {
+        self.runs.iter().any(|known| *known != run)
     }
 
     /// Adds this process's `run` to the file, and drops the oldest runs beyond the limit.

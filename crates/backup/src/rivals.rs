@@ -15,9 +15,8 @@ use parking_lot::Mutex;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::State;
-use crate::history::{Choice, Origin, Summary, choose};
+use crate::history::{Choice, Origin, Start, Summary, choose};
 use crate::survey::{Writer, read_writers};
-use crate::upload::Start;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The shortest time between two surveys, however many checks are requested.
@@ -32,6 +31,8 @@ pub struct Rival {
     /// The ID of the other backup, or of its cluster.
     pub id: String,
     pub description: String,
+    /// Whether a restore takes the other backup, which therefore cannot be removed.
+    pub is_default: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +58,8 @@ struct Shared {
     own: Option<(String, State)>,
     rival: Option<Rival>,
     replaced: Vec<Summary>,
+    /// When the last survey began that found no rival.
+    unrivalled_ms: Option<u64>,
     requested_survey: u64,
     answered_survey: u64,
 }
@@ -72,6 +75,10 @@ impl Histories {
 
     pub(crate) fn set_own(&self, id: &str, state: State) {
         self.0.lock().own = Some((id.to_owned(), state));
+    }
+
+    pub(crate) fn unrivalled_ms(&self) -> Option<u64> {
+        self.0.lock().unrivalled_ms
     }
 
     pub fn rival(&self) -> Option<Rival> {
@@ -156,6 +163,7 @@ impl Rivals {
             };
             drop(shared);
 
+            let began_ms = system_ms();
             if is_due {
                 surveyed_at = Some(Instant::now());
                 attempted_survey = request;
@@ -168,7 +176,11 @@ impl Rivals {
             let (own, all) = self.summarize(&id, &state);
             Self::report(&histories, &own, &all);
             if is_due {
-                histories.0.lock().answered_survey = request;
+                let mut shared = histories.0.lock();
+                shared.answered_survey = request;
+                if shared.rival.is_none() {
+                    shared.unrivalled_ms = Some(began_ms);
+                }
             }
         }
     }
@@ -220,7 +232,7 @@ impl Rivals {
         let own = Summary::of_states(members.chain([(id, state)]));
         let mut all = Summary::of_writers(others);
         // Single backups are usually taken of this server.
-        all.retain(|other| !other.is_single || own.origin == Origin::Empty);
+        all.retain(|other| !other.is_single || own.has_empty_start);
         all.push(own.clone());
         (own, all)
     }
@@ -266,6 +278,7 @@ fn find_rival(own: &Summary, all: &[Summary]) -> Option<Rival> {
         Choice::One(history) => vec![history],
         Choice::Conflict(histories) => histories,
     };
+    let is_default = candidates.len() == 1;
     let is_candidate = candidates.iter().any(|history| history.id == own.id);
     candidates.retain(|history| history.id != own.id);
     let other = candidates
@@ -282,5 +295,6 @@ fn find_rival(own: &Summary, all: &[Summary]) -> Option<Rival> {
         relation,
         id: other.id.clone(),
         description: other.describe(),
+        is_default,
     })
 }

@@ -148,8 +148,8 @@ impl Restore<'_> {
         }
     }
 
-    /// Reports the writers that have no base. Fails if one of them continues `head` with clients'
-    /// writes, unless the user has accepted their loss; those writers are then returned.
+    /// Reports the writers that have no base. Fails if one of them has clients' writes that `head`
+    /// should have, unless the user has accepted their loss; those writers are then returned.
     fn check_unfinished(
         &self,
         unfinished: &[Writer],
@@ -165,17 +165,28 @@ impl Restore<'_> {
             );
             match head {
                 Some(head) if head.outranks(&history) => continue,
-                Some(head) if head.id != history.id && history.succeeds(head) => {
+                Some(head)
+                    if head.id != history.id
+                        && (history.succeeds(head)
+                            || history.is_related_to(head)
+                            || !head.has_data()) =>
+                {
                     let is_after_head = self.until == Until::End
                         || restore_point_ms(self.until) > Some(head.time_ms.next_multiple_of(1000));
                     if !is_named && !self.allows_partial && is_after_head {
                         return Err(Error::Incomplete(format!(
-                            "{problem}. It is the successor of backup {} ({}). Use --partial to restore without these writes",
+                            "{problem}. It has writes that backup {} lacks ({}). Use --partial to restore without these writes",
                             head.id,
                             history.describe_descent()
                         )));
                     }
                     given_up.push(history);
+                }
+                None if history.has_data() => {
+                    return Err(Error::Unfinished {
+                        id: id.to_owned(),
+                        descent: history.describe_descent(),
+                    });
                 }
                 Some(_) | None => {}
             }

@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::format::{Piece, State};
 use crate::mirror::Progress;
 use crate::names::{BaseName, new_run_id, new_writer_id};
+use crate::survey::read_writers;
 
 const BASE_NUMBER: u64 = 1;
 
@@ -26,12 +27,50 @@ pub struct UploadedBackup {
     pub damaged_files: Vec<String>,
 }
 
+/// The server of which a backup is taken.
+pub struct SourceServer {
+    pub node: String,
+    pub is_member: bool,
+    /// The ID of its continuous backup, in any store.
+    pub backup_id: Option<String>,
+}
+
+/// Fails if a new backup would be in plain text after an encrypted one, or would have another key
+/// than the server's continuous backup in `archive`. Returns whether `archive` has that backup.
+pub fn check_destination(archive: &Archive, server: &SourceServer) -> Result<bool, Error> {
+    if archive.directory().is_some_and(|path| !path.exists()) {
+        return Ok(false);
+    }
+    let writers = read_writers(archive, &archive.list_writer_ids()?)?;
+    let own = writers
+        .iter()
+        .find(|writer| Some(&writer.id) == server.backup_id.as_ref());
+    if let Some(writer) = own.or(writers.first())
+        && !archive.envelope.is_encrypted()
+        && writer.needs_key(archive)?
+    {
+        return Err(Error::Unreadable(format!(
+            "{archive}: backup {} is encrypted, and the new one would be in plain text: add `--backup-key-file FILE`, or choose another destination",
+            writer.id
+        )));
+    }
+    if let Some(writer) = own
+        && !writer.bases.is_empty()
+        && let Err(Error::Unreadable(_)) = &writer.state
+    {
+        return Err(Error::Unreadable(format!(
+            "{archive}: the server's continuous backup {} cannot be read with this key, so a restore could not compare the two: use the same key as the server (none if it has none), or choose another destination",
+            writer.id
+        )));
+    }
+    Ok(own.is_some())
+}
+
 /// Uploads a server's backup stream.
 pub fn upload_stream(
     archive: &Archive,
     stream: &mut impl Read,
-    node: &str,
-    is_member: bool,
+    server: &SourceServer,
     progress: &Progress,
 ) -> Result<UploadedBackup, Error> {
     let id = new_writer_id();
@@ -60,9 +99,10 @@ pub fn upload_stream(
     let state = State {
         time_ms,
         mark: journal_end,
-        node: node.to_owned(),
+        node: server.node.clone(),
+        taken_of: server.backup_id.clone(),
         is_single: true,
-        is_member,
+        is_member: server.is_member,
         has_collections: true,
         continues: None,
         cluster: None,

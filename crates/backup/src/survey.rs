@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::format::{ClusterState, State, format_time};
 use crate::names::{BaseName, LogName, LogPosition};
 use crate::parallel;
+use crate::tail::Tail;
 
 /// The maximum number of damaged objects that are tried in the search for a writer's last state.
 const DAMAGED_OBJECTS_MAX: usize = 16;
@@ -42,6 +43,8 @@ pub(crate) struct Writer {
     pub(crate) state: Result<State, Error>,
     /// The state at the end of the log, if the first base has not been uploaded.
     pub(crate) unfinished: Option<State>,
+    /// What the newest log object adds to `state`.
+    pub(crate) tail: Tail,
     last_log: Option<LogName>,
 }
 
@@ -165,12 +168,19 @@ impl Writer {
         })?;
 
         let logs = without_forks(logs);
-        let state = match last_state(archive, id, &bases, &logs) {
+        let mut tail = Tail::Whole;
+        let mut state = match last_state(archive, id, &bases, &logs, &mut tail) {
             // The store has failed. The writer cannot be skipped, because it may be the member with
             // the newest data.
             Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
             state => state,
         };
+        if let Ok(state) = &mut state {
+            if let Some(last) = last.filter(|last| last.generation != from.generation) {
+                tail = Tail::read_without_base(archive, id, &last)?;
+            }
+            tail.count_writes(state);
+        }
         let mut unfinished = None;
         let time_ms = match (bases.last(), last) {
             (Some(base), _) => end_time_ms(base, &logs),
@@ -193,6 +203,7 @@ impl Writer {
             state: state.map(|state| State { time_ms, ..state }),
             bases,
             unfinished,
+            tail,
             last_log: last,
         })
     }
@@ -223,6 +234,7 @@ impl Writer {
             self.state = Ok(entry.state);
             self.time_ms = log.time_ms;
             self.written_ms = log.time_ms;
+            self.tail = Tail::Whole;
             self.last_log = last;
         } else {
             *self = Self::read(archive, &self.id)?;
@@ -244,6 +256,25 @@ impl Writer {
             }
         }
         Ok(())
+    }
+
+    /// Whether the writer is encrypted. `archive` must have no key.
+    pub(crate) fn needs_key(&self, archive: &Archive) -> Result<bool, Error> {
+        match (&self.state, self.bases.last(), &self.last_log) {
+            (Ok(_), ..) | (_, None, None) => Ok(false),
+            (_, Some(base), _) => archive.is_object_encrypted(&base.key(&self.id)),
+            (_, None, Some(log)) => match archive.get_log(&self.id, log, &mut Vec::new()) {
+                Ok(_) | Err(Error::Damaged { .. }) => Ok(false),
+                Err(Error::Unreadable(_)) => Ok(true),
+                Err(error) => Err(error),
+            },
+        }
+    }
+
+    /// Returns the run that wrote the newest log object, or else the newest base.
+    pub(crate) fn last_run(&self) -> Option<u64> {
+        let base_run = self.bases.last().map(|base| base.run);
+        self.last_log.map(|log| log.run).or(base_run)
     }
 
     /// Returns the position after the newest log object.
@@ -378,9 +409,9 @@ impl Writer {
         };
         let mut logs = list_log_from(archive, &self.id, base.log_start(), until)?;
         let is_reached = covers_time(base, &logs, until);
-        let after = last_state(archive, &self.id, bases, &logs)?.cluster;
+        let after = last_state(archive, &self.id, bases, &logs, &mut Tail::Whole)?.cluster;
         logs.retain(|(log, _)| Some(log.time_ms) < restore_point_ms(until));
-        let before = last_state(archive, &self.id, bases, &logs)?.cluster;
+        let before = last_state(archive, &self.id, bases, &logs, &mut Tail::Whole)?.cluster;
         let (Some(mut state), Some(after)) = (before, after) else {
             return Ok(None);
         };
@@ -401,12 +432,14 @@ pub(crate) fn covers_time(base: &BaseName, logs: &Logs, until: Until) -> bool {
         .is_none_or(|time| time <= end_time_ms(base, logs).next_multiple_of(1000))
 }
 
-/// Reads the state of the newest undamaged log object, or else of the newest undamaged base.
+/// Reads the state of the newest undamaged log object, or else of the newest undamaged base. Sets
+/// `tail` if newer objects are damaged.
 fn last_state(
     archive: &Archive,
     id: &str,
     bases: &[BaseName],
     logs: &Logs,
+    tail: &mut Tail,
 ) -> Result<State, Error> {
     let log_states = logs
         .iter()
@@ -422,7 +455,15 @@ fn last_state(
     for state in log_states.chain(base_states) {
         match state {
             Err(error @ Error::Damaged { .. }) => first_error = first_error.or(Some(error)),
-            state => return state,
+            state => {
+                // A base has no records that its log does not also get.
+                if let Some(error) = first_error
+                    && !logs.is_empty()
+                {
+                    *tail = Tail::Damaged(error);
+                }
+                return state;
+            }
         }
     }
     Err(first_error.unwrap_or_else(|| Error::Unreadable(format!("{id}/base/ has no manifest"))))

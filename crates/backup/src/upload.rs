@@ -38,6 +38,7 @@ mod base;
 mod counter;
 mod jobs;
 mod log;
+mod mount;
 mod observe;
 mod pause;
 mod reporter;
@@ -64,9 +65,9 @@ use crate::rivals::Rivals;
 use crate::status::Monitor;
 use crate::verify::Verifier;
 use attempts::Attempts;
-pub use counter::Start;
 use jobs::{JobThread, Jobs};
 use log::LogUploader;
+use mount::Mount;
 use pause::Pause;
 use reporter::Reporter;
 pub use tracker::{DirectoryContents, VANISHED_FILE, has_used_store, record_start};
@@ -143,8 +144,11 @@ impl Uploader<'_> {
         loop {
             let is_last_attempt = self.is_stopping();
             tail.set_retained_bytes_max(self.log_pin_bytes_max());
-            let result = resume::resume_upload(&log_uploader, &mut tail, &mut reporter, run)
-                .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
+            let result = Mount::check(self).and_then(|mount| {
+                let (log, jobs) =
+                    resume::resume_upload(&log_uploader, &mut tail, &mut reporter, run)?;
+                self.follow(log, jobs, &mount, &mut tail, &mut reporter)
+            });
             match result {
                 Ok(()) => break,
                 // The log cannot continue from its position. The next call of `resume_upload`
@@ -170,6 +174,7 @@ impl Uploader<'_> {
         &'a self,
         mut log: LogUploader<'a>,
         mut jobs: Jobs,
+        mount: &Mount<'_>,
         tail: &mut Tail<'_>,
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
@@ -186,9 +191,15 @@ impl Uploader<'_> {
                     jobs.forget_failures();
                     commit_all(self.node);
                 }
+                if mount.is_lost() {
+                    return Err(Error::CannotResume);
+                }
                 let is_paused = pause.update(&job_uploader, tail, reporter);
                 let is_caught_up =
                     !is_paused && log.advance(tail, reporter, &mut jobs, is_finishing)?;
+                if is_paused {
+                    jobs.record_pause(&job_uploader);
+                }
                 jobs.advance(&job_uploader, &mut job_thread, &log, reporter)?;
                 if is_finishing && is_caught_up && jobs.can_stop(self) {
                     return Ok(());

@@ -160,13 +160,16 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         }
     }
 
-    let mut stream = client
-        .stream(&format!("backup?follow={follow}&collections=true"))
-        .map_err(Failure::new)?;
     if let Some(archive) = archive {
-        return archive::backup(&archive, &client, &mut stream, &cluster);
+        return archive::backup(&archive, &client, &cluster);
     }
-    copy_to_directory(folder, &client, stream, *follow)
+    copy_to_directory(folder, &client, open_stream(&client, *follow)?, *follow)
+}
+
+fn open_stream(client: &Client, follow: bool) -> Result<impl io::Read, Failure> {
+    client
+        .stream(&format!("backup?follow={follow}&collections=true"))
+        .map_err(Failure::new)
 }
 
 /// Releases before 0.3.0 lack this route, and have no trials.

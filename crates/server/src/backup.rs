@@ -102,6 +102,11 @@ fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool
     let to_error = |reason: &dyn Display| restore_error(settings, archive, reason);
     let selection = match restore.select(None, &restore_command(settings, archive)) {
         Err(Error::Ambiguous(choices)) => return Err(format!("restore_if_empty: {choices}")),
+        Err(error @ Error::Unfinished { .. }) => {
+            return Err(format!(
+                "restore_if_empty: {archive}: {error}. To start empty instead, start once with `--set restore_if_empty=false`"
+            ));
+        }
         selection => selection.map_err(|error| to_error(&error))?,
     };
     let Some(selection) = selection else {

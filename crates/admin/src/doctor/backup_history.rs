@@ -67,12 +67,19 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
         rival.description.replace('`', "'")
     );
     let id = shell_quote(&rival.id);
+    let removal = if rival.is_default {
+        "Once clients have written to this server, run `menzil doctor` again for the next step."
+            .to_owned()
+    } else {
+        format!(
+            "A minute after its last upload, delete that backup with `menzil backup {store} --remove {id} --force`."
+        )
+    };
     let fix = format!(
         "Compare the backups with `menzil restore {store} --list`. To continue with the other one, \
          stop this server and keep its data directory; if the other server is lost, restore it with \
-         `--from {id}`. To continue with this one, stop the other server, restore from its backup \
-         what you need, and, once clients have written to this server, delete that backup with \
-         `menzil backup {store} --remove {id} --force`. \
+         `--from {id}`. To continue with this one, stop the other server, and restore from its \
+         backup what you need. {removal} \
          To keep both servers, give this one a `backup_url` of its own."
     );
     let is_serious = matches!(rival.relation, Relation::Replaced | Relation::Diverged);

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,12 @@ pub(crate) struct HistoryFile {
     /// Whether no server has started since the restore, so that `state` has no position yet.
     pub(crate) is_unused: bool,
     pub(crate) is_repaired: bool,
+    /// The runs of the writer, if a repair or another key has ended it.
+    pub(crate) runs: Vec<u64>,
+    /// The batches that each of the last starts has written, oldest first.
+    pub(crate) starts: Vec<Range<u64>>,
+    /// When the server last found that its history had replaced all others, or 0.
+    pub(crate) unrivalled_ms: u64,
     /// The history, with the position up to which the journal was examined.
     pub(crate) state: State,
 }
@@ -60,6 +67,8 @@ impl Descent {
             }),
             depth: from.depth + 1,
             others,
+            has_empty_start: from.has_empty_start,
+            replaced_until_ms: from.replaced_until_ms,
             ..History::default()
         })
     }

@@ -23,6 +23,11 @@ pub(crate) struct Summary {
     pub(crate) origin: Origin,
     pub(crate) predecessor: Option<Predecessor>,
     pub(crate) depth: u64,
+    /// Whether the history or an ancestor started empty beside other backups.
+    pub(crate) has_empty_start: bool,
+    pub(super) replaced_until_ms: u64,
+    /// The writer of the server of which a single backup was taken.
+    taken_of: Option<String>,
     node: String,
     pub(super) clusters: Vec<String>,
     pub(super) writer_ids: BTreeSet<String>,
@@ -101,6 +106,9 @@ impl Summary {
         let source = state.cluster.as_ref().map_or(id, |cluster| &cluster.id);
         source.clone_into(&mut self.id);
         self.is_single = state.is_single;
+        self.taken_of.clone_from(&state.taken_of);
+        self.has_empty_start |= history.has_empty_start || history.origin == Origin::Empty;
+        self.replaced_until_ms = self.replaced_until_ms.max(history.replaced_until_ms);
         self.time_ms = self.time_ms.max(state.time_ms);
         let continues_member = history
             .predecessor
@@ -191,10 +199,11 @@ impl Summary {
             return false;
         }
         if other.error.is_some() {
-            return match self.accounts.get(&other.id) {
-                Some(account) => other.time_ms <= account.end_ms,
-                None => other.time_ms <= unrecorded_ms,
-            };
+            let end_ms = self
+                .accounts
+                .get(&other.id)
+                .map_or(unrecorded_ms, |account| account.end_ms);
+            return other.time_ms <= end_ms.max(self.replaced_until_ms);
         }
         other
             .writes()
@@ -240,15 +249,27 @@ impl Summary {
         })
     }
 
-    /// Whether this continuous backup makes the single backup `single` unnecessary. A single backup
-    /// has no descent, so it is judged by its time, or else by its position.
+    /// Whether this continuous backup makes the single backup `single` unnecessary, because it has
+    /// reached its position or has later writes. A start alone does not make it later.
     pub(super) fn outlasts(&self, single: &Self) -> bool {
+        if self.error.is_some() || self.is_single {
+            return false;
+        }
         let end = single.account(&single.id).contained_batch;
+        let has_later_write = self
+            .writes()
+            .any(|(_, writes)| writes.last_ms.max(writes.unrecorded_ms) >= single.time_ms);
+        if let Some(id) = &single.taken_of {
+            let may_descend = self.descends_from(id) || self.is_full();
+            return self.account(id).accounted_batch >= end || (may_descend && has_later_write);
+        }
+        // The single backup names no server, so it is assumed to be of this one.
         let has_same_end = |id: &String| self.account(id).contained_batch == end;
-        self.error.is_none()
-            && !self.is_single
-            && self.has_data()
-            && (self.time_ms >= single.time_ms || self.writer_ids.iter().any(has_same_end))
+        let has_passed_end = self.time_ms >= single.time_ms
+            && self.writes().any(|(_, writes)| writes.last_batch >= end);
+        self.has_data()
+            && !self.has_empty_start
+            && (has_later_write || has_passed_end || self.writer_ids.iter().any(has_same_end))
     }
 
     /// Describes the history with its origin, and the number and times of its clients' writes.

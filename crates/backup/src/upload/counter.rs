@@ -1,28 +1,18 @@
 //! Counts clients' writes in the journal bytes that the backup reads.
 
-use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use menzil_journal::OsFile;
 use menzil_journal::backup::{BackupError, Extent, RecordSplitter, TailPosition};
 use menzil_node::driver::Node;
 
 use crate::history::facts::{Change, classify};
-use crate::history::{History, Origin};
+use crate::history::{History, Origin, Start};
 
 /// For this long after its first start, a member receives the definitions that its cluster creates
 /// from the settings, and snapshots of what other members have counted.
 const FOUNDING_PERIOD: Duration = Duration::from_mins(1);
 const READ_BYTES: usize = 1 << 20;
-
-/// What a server did before it accepted clients.
-#[derive(Clone, Debug, Default)]
-pub struct Start {
-    /// The batches that the start has written, which include the import of definitions.
-    pub(super) batches: Range<u64>,
-    /// When the server started, if it is a cluster member with a new data directory.
-    pub(super) new_member_at: Option<Instant>,
-}
 
 pub(super) struct WriteCounter {
     pub(super) history: History,
@@ -69,7 +59,7 @@ impl WriteCounter {
         let is_founding = self.is_founding();
         let writes = &mut self.history.writes;
         self.splitter.split(offset, bytes, &mut |record| {
-            if record.batch > last_batch || self.start.batches.contains(&record.batch) {
+            if record.batch > last_batch || self.start.has_written(record.batch, record.batch) {
                 return;
             }
             let time_ms = u64::from(record.seconds) * 1000;
@@ -103,8 +93,9 @@ impl WriteCounter {
         let is_joining = self.history.origin == Origin::Join && self.is_founding();
         let is_examined = self.mark.last_batch <= end.last_batch
             && self.read_through(node, end.last_batch).is_ok();
-        let lacks_only_start = self.start.batches.contains(&(self.mark.last_batch + 1))
-            && self.start.batches.contains(&end.last_batch);
+        let lacks_only_start = self
+            .start
+            .has_written(self.mark.last_batch + 1, end.last_batch);
         if !is_examined && !is_joining && !lacks_only_start {
             self.history.assume_write(end.last_batch);
         }

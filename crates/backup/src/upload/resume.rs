@@ -87,6 +87,7 @@ pub(super) fn resume_upload<'a>(
     } else {
         // A new generation does not start at the resumed position, so it needs a new tail.
         *tail = uploader.node.journal.tail();
+        tail.compute_checksum()?;
         (
             LogPosition::generation_start(next.generation + 1),
             first_state(uploader, tail),
@@ -220,6 +221,7 @@ fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
         mark: tail.position().clone(),
         node: host::node_name().to_owned(),
         is_single: false,
+        taken_of: None,
         is_member: observed.is_some(),
         has_collections: false,
         history: None,

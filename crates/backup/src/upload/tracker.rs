@@ -13,18 +13,20 @@ use menzil_journal::backup::TailPosition;
 use menzil_node::driver::Node;
 
 use super::Uploader;
-use super::counter::{Start, WriteCounter};
+use super::counter::WriteCounter;
 use crate::archive::Archive;
 use crate::continuation::Continuation;
 use crate::error::Error;
 use crate::format::{ClusterState, State};
-use crate::history::{Descent, History, HistoryFile, Origin, Summary};
+use crate::history::{Descent, History, HistoryFile, Origin, Start, Summary};
 use crate::identity::Identity;
-use crate::survey::read_writers;
+use crate::survey::{CLOCK_JUMP_MS, Writer, read_writers};
 
 /// The file that records that the store lost this directory's backup, until an operator deletes it.
 pub const VANISHED_FILE: &str = "backup-vanished";
 const STORE_EVERY: Duration = Duration::from_mins(1);
+/// The number of starts whose batches are remembered, in case they ended before their upload.
+const STARTS_MAX: usize = 16;
 
 /// What a data directory had before the server started.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,22 +71,29 @@ pub fn record_start(node: &Node, contents: DirectoryContents) -> Start {
             Origin::New
         };
     }
-    if let Some(mut file) = file.filter(|file| is_new || file.is_unused) {
-        file.is_unused = false;
-        file.state.history.get_or_insert_default().counted_batch = mark.last_batch;
-        file.state.mark = mark;
+    let mut batches = file
+        .as_ref()
+        .map(|file| file.starts.clone())
+        .unwrap_or_default();
+    // The file is newer than the journal if only the journal was rolled back.
+    batches.retain(|range| range.end <= next_batch);
+    // A member can receive the writes of other members' clients while it starts.
+    if node.cluster.is_none() && batch_count > 0 {
+        batches.push(next_batch.saturating_sub(batch_count)..next_batch);
+        batches.drain(..batches.len().saturating_sub(STARTS_MAX));
+    }
+    if let Some(mut file) = file {
+        if is_new || file.is_unused {
+            file.is_unused = false;
+            file.state.history.get_or_insert_default().counted_batch = mark.last_batch;
+            file.state.mark = mark;
+        }
+        file.starts.clone_from(&batches);
         store_or_warn(&file, data_dir);
     }
-    match node.cluster {
-        // A member can receive the writes of other members' clients while it starts.
-        Some(_) => Start {
-            batches: 0..0,
-            new_member_at: is_new.then(Instant::now),
-        },
-        None => Start {
-            batches: next_batch.saturating_sub(batch_count)..next_batch,
-            new_member_at: None,
-        },
+    Start {
+        batches,
+        new_member_at: (is_new && node.cluster.is_some()).then(Instant::now),
     }
 }
 
@@ -117,7 +126,10 @@ impl<'a> HistoryTracker<'a> {
                     .clone(),
                 ..HistoryFile::default()
             });
-        file.is_encrypted |= previous.is_some_and(|previous| previous.is_encrypted);
+        if let Some(previous) = previous {
+            file.is_encrypted |= previous.is_encrypted;
+            file.runs.clone_from(&previous.runs);
+        }
         let mut history = file.state.history.clone().unwrap_or_default();
         let mut mark = file.state.mark.clone();
         if file.state.history.is_none() || file.is_unused {
@@ -157,10 +169,8 @@ impl<'a> HistoryTracker<'a> {
         let unknown = writers
             .iter()
             .filter(|writer| !self.counter.history.others.contains_key(&writer.id));
-        for writer in unknown.filter(|writer| writer.state.is_err()) {
-            if let Some(base) = writer.bases.last()
-                && archive.is_object_encrypted(&base.key(&writer.id))?
-            {
+        for writer in unknown {
+            if writer.needs_key(archive)? {
                 return Err(Error::EncryptionRemoved);
             }
         }
@@ -251,6 +261,8 @@ impl<'a> HistoryTracker<'a> {
             url: archive.to_string(),
             is_encrypted: archive.envelope.is_encrypted(),
             state: self.state(),
+            starts: std::mem::take(&mut self.file.starts),
+            unrivalled_ms: self.unrivalled_ms(),
             ..HistoryFile::default()
         };
         self.store();
@@ -275,43 +287,84 @@ impl<'a> HistoryTracker<'a> {
     fn branch(&mut self, mark: &TailPosition) -> Result<(), Error> {
         let Uploader { node, archive, .. } = *self.uploader;
         let old_id = self.file.id.clone();
-        let mut ids = archive.list_writer_ids()?;
-        ids.retain(|id| *id == old_id || self.counter.history.others.contains_key(id));
-        let writers = read_writers(archive, &ids)?;
+        let writers = read_writers(archive, &archive.list_writer_ids()?)?;
         let old = writers.iter().find(|writer| writer.id == old_id);
-        let old_state = old.and_then(|writer| writer.state.as_ref().ok());
-        let origin = self.next_origin;
+        // With another tail, the state counts writes that are beyond its position.
+        let old_state = old
+            .filter(|writer| matches!(writer.tail, crate::tail::Tail::Whole))
+            .and_then(|writer| writer.state.as_ref().ok());
         let has_no_record = self.file.state.history.is_none();
+        let is_outdated = old.is_some_and(|old| !self.has_written_end_of(old));
+        let origin = if self.next_origin == Origin::Reconfiguration && is_outdated {
+            Origin::Copy
+        } else {
+            self.next_origin
+        };
+        let has_old_end = if origin == Origin::Copy {
+            old_state.is_some_and(|state| self.continue_if_in_journal(state))
+        } else {
+            origin == Origin::NewStore || !is_outdated
+        };
         if matches!(origin, Origin::Reconfiguration | Origin::NewStore) {
             self.counter.catch_up(node, mark);
-        } else if origin == Origin::Copy
-            && !old_state.is_some_and(|state| self.continue_if_in_journal(state))
-            && has_no_record
-        {
+        } else if !has_old_end && has_no_record {
             self.return_to_file();
         }
         if has_no_record && let Some(old) = old {
             self.counter.history.writes.unrecorded_ms = old.time_ms;
         }
 
-        let state = self.state();
+        let mut state = self.state();
+        if !has_old_end {
+            state.time_ms = self.file.state.time_ms;
+        }
         let mut descent = Descent::new(origin, &Summary::of_states([(&*old_id, &state)]));
         if origin == Origin::Repair {
-            descent = descent
-                .cut(state.time_ms)
-                .give_up(&Summary::of_writers(old));
+            descent = descent.cut(state.time_ms);
         }
-        if origin != Origin::Copy {
-            // These have another key or have lost their bases, so only their ends can be compared.
-            let unreadable = writers.iter().filter(|writer| writer.state.is_err());
-            descent = descent.give_up(&Summary::of_writers(unreadable));
+        if has_old_end && (origin == Origin::Repair || old.is_some_and(|old| old.state.is_err())) {
+            descent = descent.give_up(&Summary::of_writers(old));
         }
         self.counter.history = descent.finish();
+        self.record_unreadable(&writers);
         if origin == Origin::Repair {
             self.counter.history.assume_write(mark.last_batch);
             self.counter.advance(mark);
         }
         Ok(())
+    }
+
+    /// Whether this directory has uploaded the newest object of `old`, as far as its key shows.
+    /// Otherwise the directory is an outdated copy or snapshot.
+    fn has_written_end_of(&self, old: &Writer) -> bool {
+        let recorded = &self.file.state;
+        let later_ms = old
+            .written_ms
+            .saturating_sub(recorded.time_ms + CLOCK_JUMP_MS);
+        old.last_run()
+            .is_some_and(|run| self.file.runs.contains(&run))
+            && (recorded.history.is_none() || Duration::from_millis(later_ms) <= STORE_EVERY)
+    }
+
+    /// Records the end of the writers that have another key or have lost their bases, and that have
+    /// not continued since this server found that it had replaced them.
+    fn record_unreadable(&mut self, writers: &[Writer]) {
+        let unrivalled_ms = self.unrivalled_ms();
+        let history = &mut self.counter.history;
+        history.replaced_until_ms = writers
+            .iter()
+            .filter(|writer| writer.state.is_err() && writer.time_ms <= unrivalled_ms)
+            .map(|writer| writer.time_ms)
+            .fold(history.replaced_until_ms, u64::max);
+    }
+
+    /// When this directory's history was last found to have replaced all others in the store, or 0.
+    fn unrivalled_ms(&self) -> u64 {
+        if self.file.url != self.uploader.archive.to_string() {
+            return 0;
+        }
+        let surveyed_ms = self.uploader.monitor.histories.unrivalled_ms();
+        surveyed_ms.unwrap_or(self.file.unrivalled_ms)
     }
 
     /// Gives up the other members of a cluster that `menzil cluster recover` has replaced.
@@ -364,6 +417,7 @@ impl<'a> HistoryTracker<'a> {
         self.stored_at = Instant::now();
         let file = HistoryFile {
             state: self.state(),
+            unrivalled_ms: self.unrivalled_ms(),
             ..self.file.clone()
         };
         store_or_warn(&file, &self.uploader.node.settings.data_dir);

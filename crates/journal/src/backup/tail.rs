@@ -175,6 +175,17 @@ impl<D: Disk> LogTail<'_, D> {
         Ok(is_same_log)
     }
 
+    /// Adds the checksum to the position of a new tail, so that another tail can resume there.
+    pub fn compute_checksum(&mut self) -> io::Result<()> {
+        let extent = read_lock(&self.journal.locations)
+            .file_entry(self.position.segment)
+            .map(|entry| Extent::from_file(entry, 0, self.position.first_batch));
+        if let Some(extent) = extent {
+            self.position.checksum = self.checksum(&extent, self.position.offset)?;
+        }
+        Ok(())
+    }
+
     /// Limits the size of the segments that are kept only for this tail. Above the limit they are
     /// freed, and reads fail with [`BackupError::Overtaken`].
     pub fn set_retained_bytes_max(&self, bytes_max: u64) {

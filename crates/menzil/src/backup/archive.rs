@@ -2,7 +2,7 @@
 //! each with an ID, and may be encrypted. The server's continuous backup (`backup_url`) is stored
 //! in an archive.
 
-use std::io::{Read, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,8 +12,8 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use menzil_backup::{
-    Archive, Error, Progress, Restore, RestoreMessage, RestoreOutcome, Selection, Until,
-    format_time,
+    Archive, Error, Progress, Restore, RestoreMessage, RestoreOutcome, Selection, SourceServer,
+    Until, format_time,
 };
 use menzil_ctl::Client;
 use serde_json::Value;
@@ -90,24 +90,17 @@ pub(super) fn open_destination(
 }
 
 /// Uploads a server's backup stream, and then downloads the backup to verify it.
-pub(super) fn backup(
-    archive: &Archive,
-    client: &Client,
-    stream: &mut impl Read,
-    cluster: &Value,
-) -> Result<(), Failure> {
+pub(super) fn backup(archive: &Archive, client: &Client, cluster: &Value) -> Result<(), Failure> {
+    let server = describe_server(client, cluster);
+    let has_continuous_backup =
+        menzil_backup::check_destination(archive, &server).map_err(Failure::new)?;
+    let stream = &mut super::open_stream(client, false)?;
     if let Some(directory) = archive.directory() {
         // Opening the disk creates the directory if it is missing.
         menzil_journal::OsDisk::new(directory).map_err(|error| failure_at(directory, error))?;
     }
-    let overview = client.get(&["overview"]).unwrap_or_default();
-    let node = overview
-        .get("node")
-        .and_then(Value::as_str)
-        .unwrap_or("a server");
-    let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
     let (uploaded, bytes) = with_progress_bar("{bytes} uploaded", |progress, _| {
-        let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
+        let uploaded = menzil_backup::upload_stream(archive, stream, &server, progress)?;
         Ok((uploaded, progress.transferred_bytes.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;
@@ -127,6 +120,10 @@ pub(super) fn backup(
         &|_message| (),
         |restore| restore.verify(&access.select(restore)?),
     )?;
+    if has_continuous_backup {
+        // The check makes the server read the new backup, which it cannot do after a change of its key.
+        let _ = client.get(&["health", "checks", "backup"]);
+    }
     if !damage.is_empty() {
         return Err(Failure::new(format!(
             "{archive}: the backup may lack documents, because on the server {}. Everything else can be restored",
@@ -135,6 +132,17 @@ pub(super) fn backup(
     }
     print("no damage was found\n");
     Ok(())
+}
+
+/// Earlier releases lack some of these routes, so errors are ignored.
+fn describe_server(client: &Client, cluster: &Value) -> SourceServer {
+    let text =
+        |path: &[&str], field: &str| Some(client.get(path).ok()?.get(field)?.as_str()?.to_owned());
+    SourceServer {
+        node: text(&["overview"], "node").unwrap_or_else(|| "a server".to_owned()),
+        is_member: cluster.get("enabled") == Some(&Value::Bool(true)),
+        backup_id: text(&["backup", "status"], "id"),
+    }
 }
 
 pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
