@@ -6,6 +6,8 @@
 use std::path::Path;
 use std::{fs, io};
 
+use menzil_journal::backup::Until;
+use menzil_model::Position;
 use menzil_node::metadata::catalog::audit::{Actor, Record, Revision, Stage};
 
 use crate::assembly::RestoreOutcome;
@@ -25,8 +27,8 @@ pub struct Receipt<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RestoreCause {
-    Command,
-    Trial,
+    Command(Until),
+    Trial(Until),
     EmptyDirectory,
     Promotion,
 }
@@ -34,8 +36,8 @@ pub enum RestoreCause {
 impl Receipt<'_> {
     pub fn write(&self, directory: &Path, outcome: &RestoreOutcome) -> Result<(), Error> {
         let (action, flag) = match self.cause {
-            RestoreCause::Command => ("backup.restored", None),
-            RestoreCause::Trial => ("backup.restored", Some("trial")),
+            RestoreCause::Command(_) => ("backup.restored", None),
+            RestoreCause::Trial(_) => ("backup.restored", Some("trial")),
             RestoreCause::EmptyDirectory => ("backup.restored", Some("restore_if_empty")),
             RestoreCause::Promotion => ("standby.promoted", None),
         };
@@ -45,6 +47,9 @@ impl Receipt<'_> {
         record.add_detail("source", self.source);
         if let Some(flag) = flag {
             record.add_detail(flag, true);
+        }
+        if let RestoreCause::Command(until) | RestoreCause::Trial(until) = self.cause {
+            add_restore_point(&mut record, until);
         }
         if !outcome.backup.is_empty() {
             record.add_detail("backup", outcome.backup.as_str());
@@ -73,5 +78,17 @@ impl Receipt<'_> {
     pub fn remove(data_dir: &Path) -> io::Result<()> {
         fs::remove_file(data_dir.join(FILE))?;
         sync_directory(data_dir)
+    }
+}
+
+fn add_restore_point(record: &mut Record, until: Until) {
+    let text = |Position { shard, index }| format!("{}:{index}", shard.0);
+    match until {
+        Until::End => {}
+        Until::Time(seconds) => {
+            record.add_detail("to_time", format_time(u64::from(seconds) * 1000));
+        }
+        Until::Position(position) => record.add_detail("to_position", text(position)),
+        Until::Before(position) => record.add_detail("before", text(position)),
     }
 }

@@ -26,15 +26,17 @@ pub(super) fn prepare(
     }
     let cause = if arguments.trial {
         trial::mark(data_dir)?;
-        RestoreCause::Trial
+        RestoreCause::Trial(arguments.until())
     } else {
         trial::unmark(data_dir)?;
-        RestoreCause::Command
+        RestoreCause::Command(arguments.until())
     };
+    // A URL is not a path that exists, and is recorded as it was given.
+    let path = arguments.folder.canonicalize();
     let receipt = Receipt {
         actor: menzil_admin::http::restoring_actor(),
         cause,
-        source: &arguments.folder.to_string_lossy(),
+        source: &path.as_ref().unwrap_or(&arguments.folder).to_string_lossy(),
     };
     receipt.write(staged, outcome).map_err(io::Error::other)
 }

@@ -1,13 +1,15 @@
 """`menzil restore --trial`, the links that an ordinary restore names, and the audit records of restores."""
 
 import contextlib
+import os
+import re
 import select
 import signal
 import socket
 
 import pytest
 
-from support.backups import WAIT_SECONDS, lose, read, refused_start, save, status
+from support.backups import WAIT_SECONDS, lose, read, refused_start, save, status, write
 from support.doctor_repairs import clears
 from support.links import Site, numbers
 from support.mock_store import site, store  # noqa: F401
@@ -194,6 +196,16 @@ def test_a_restore_is_audited_once_wherever_its_first_start_ends(site, store):
     (copy.data / "restore-receipt").write_bytes(receipt)  # As after a crash between the commit and the removal.
     copy.start()
     assert records(copy) == [record]
+
+
+def test_the_audit_record_has_the_absolute_source_and_the_restore_point(site, tmp_path):
+    node, backup = site.start(), tmp_path.resolve() / "plain"
+    write(node, b"dropped")
+    node.run("backup", backup, "--data-dir", node.data)
+    position = re.search(r"to (1:\d+)", node.run("restore", backup, "--list"))[1]
+    copy = restored(site, os.path.relpath(backup), "--before", position)
+    copy.start()
+    assert records(copy)[0]["details"].items() >= {"source": str(backup), "before": position}.items()
 
 
 def test_automatic_restores_and_promotions_name_their_links_and_are_audited(site, store, tmp_path):
