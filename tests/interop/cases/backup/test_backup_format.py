@@ -83,6 +83,7 @@ def test_blocks_are_uploaded_while_an_earlier_one_is_pending(site, store):
 def test_uploads_keep_their_interval(site, store):
     began = time.monotonic()
     node = site.start(store, backup_interval_ms=2500, **LARGE)
+    uploaded(node)  # Otherwise the base can have the first message, which then needs no upload.
     for _ in range(3):
         save(node, b"x")
     # A slow machine can only lengthen this time.
