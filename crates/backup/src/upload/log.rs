@@ -25,12 +25,12 @@ use super::jobs::Jobs;
 use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
 use super::{Tail, Uploader};
+use crate::archive::parts::{ConnectionSpeed, PartedUpload};
 use crate::builder::TRAILER_RESERVE_BYTES;
 use crate::error::Error;
 use crate::format::{DATA_BYTES_MAX, LogEntry, Piece, State, VERSION};
 use crate::names::{BaseName, LogName, LogPosition};
 use crate::packing::Effort;
-use crate::parts::{ConnectionSpeed, PartedUpload};
 
 /// A round begins early at this size, so that it usually fits into one object.
 const ROUND_BYTES: u64 = 5 << 20;
@@ -210,6 +210,7 @@ impl<'a> LogUploader<'a> {
         }
 
         self.record_lag_start(tail, reporter)?;
+        self.skip_contested_position(tail, reporter)?;
         let next_state = State {
             time_ms,
             mark,
@@ -226,6 +227,29 @@ impl<'a> LogUploader<'a> {
         reporter.log_behind_since_ms = Some(self.state.time_ms);
         reporter.update_status();
         Ok(bytes)
+    }
+
+    /// Uploads an object without data as the first one after a restart. A request of the previous
+    /// process can still arrive at that position, and readers prefer the run that got further.
+    fn skip_contested_position(
+        &mut self,
+        tail: &Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<(), Error> {
+        let has_written = self.last_object.is_some_and(|last| last.run == self.run);
+        if has_written || !reporter.identity.has_other_runs(self.run) {
+            return Ok(());
+        }
+        self.state.has_collections |= self.collections.has_collections();
+        let entry = LogEntry {
+            version: VERSION,
+            state: self.state.clone(),
+            pieces: Vec::new(),
+            changes: Vec::new(),
+            has_base: self.base.is_some(),
+        };
+        self.buffer.clear();
+        self.upload(&entry, tail, reporter)
     }
 
     /// Uploads `extent`, a range of a segment file, in as many objects as it needs, and returns its
