@@ -11,11 +11,11 @@
 //! Bases continue for longer than the log, because only a new base lets the log expire.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use menzil_node::driver::Node;
 
-use crate::archive::Archive;
 use crate::error::Error;
 
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
@@ -28,10 +28,10 @@ pub(crate) struct DataDisk {
 }
 
 impl DataDisk {
-    /// Returns `None` unless `archive` is a directory on the file system of the node's data.
-    pub(crate) fn shared_with(archive: &Archive, node: &Arc<Node>) -> Option<Self> {
+    /// Returns `None` unless the backup has a `directory` on the file system of the node's data.
+    pub(crate) fn shared_with(directory: Option<&Path>, node: &Arc<Node>) -> Option<Self> {
         let data_dir = &node.settings.data_dir;
-        if archive.directory()?.metadata().ok()?.dev() != data_dir.metadata().ok()?.dev() {
+        if directory?.metadata().ok()?.dev() != data_dir.metadata().ok()?.dev() {
             return None;
         }
         let disk = rustix::fs::statvfs(data_dir).ok()?;
@@ -48,9 +48,9 @@ impl DataDisk {
         spare_bytes(&self.node) <= self.reserve_bytes + self.reserve_bytes / 2
     }
 
-    /// Whether a base should be taken so that a log of this size can expire.
-    pub(crate) fn needs_base(&self, log_bytes: u64) -> bool {
-        log_bytes > self.reserve_bytes / 8 && self.is_short()
+    /// Whether a base should be taken so that this many bytes can expire.
+    pub(crate) fn needs_base(&self, obsolete_bytes: u64) -> bool {
+        obsolete_bytes > self.reserve_bytes / 8 && self.is_short()
     }
 
     pub(crate) fn pauses_log(&self) -> bool {

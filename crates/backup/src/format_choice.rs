@@ -8,13 +8,8 @@ use std::cmp::Reverse;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::names::BaseName;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
-    Plain = 1,
-    /// See [`crate::packing`].
-    Packed = 2,
-}
+use crate::packing::Format;
+use crate::verify::is_damage;
 
 impl Archive {
     /// Returns the format of new objects, which is 1 until one has been chosen.
@@ -73,7 +68,7 @@ impl Archive {
             .flatten()
         {
             match self.get_format(key) {
-                Err(Error::Damaged { .. } | Error::Unreadable(_)) => format = Some(Format::Plain),
+                Err(error) if is_damage(&error) => format = Some(Format::Plain),
                 result => return result.map(Some),
             }
         }

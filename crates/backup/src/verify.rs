@@ -154,6 +154,7 @@ impl Connection<'_> {
 /// object that seems to need another key or release has a damaged trailer.
 pub(crate) fn is_damage(error: &Error) -> bool {
     matches!(error, Error::Damaged { .. } | Error::Unreadable(_))
+        || matches!(error, Error::Store(error) if error.is_object_unreadable)
 }
 
 fn retry_delay(failures: u64) -> Duration {

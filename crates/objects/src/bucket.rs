@@ -348,6 +348,7 @@ impl Bucket {
         ];
         let advice = self.advice(response, &resolved.source, permission);
         let mut error = response.to_error(&advice, &secrets);
+        error.is_object_unreadable = response.error_code() == "InvalidObjectState";
         if is_expiry(&response.error_code()) && self.provider.discard_expired() {
             error.kind = ErrorKind::Unavailable;
         }

@@ -17,6 +17,8 @@ use crate::{Error, ErrorKind, is_key, read_limited};
 const TEMPORARY_PREFIX: &str = ".menzil-upload-";
 /// A temporary file that was not written to for this long is removed.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_mins(10);
+/// The error number of a bad sector or a wrong checksum, which has no [`io::ErrorKind`].
+const EIO: i32 = 5;
 
 pub(crate) struct Directory {
     pub(crate) root: PathBuf,
@@ -79,7 +81,11 @@ impl Directory {
             Err(error) if self.is_absent(&error) => {
                 Err(Error::new(ErrorKind::NotFound, "the file does not exist"))
             }
-            result => result.map_err(|error| self.convert_error(&error)),
+            result => result.map_err(|error| {
+                let mut converted = self.convert_error(&error);
+                converted.is_object_unreadable = error.raw_os_error() == Some(EIO);
+                converted
+            }),
         }
     }
 

@@ -10,6 +10,9 @@ pub struct Error {
     pub kind: ErrorKind,
     /// How long the store has asked the client to wait, or zero.
     pub retry_after: Duration,
+    /// Whether the store has an object but cannot read it, because it is archived or its disk has
+    /// failed. A new object with the same contents may be readable.
+    pub is_object_unreadable: bool,
     /// Whether the endpoint has never answered this process.
     pub(crate) is_first_contact: bool,
     text: String,
@@ -34,6 +37,7 @@ impl Error {
         Self {
             kind,
             retry_after: Duration::ZERO,
+            is_object_unreadable: false,
             is_first_contact: false,
             text,
         }

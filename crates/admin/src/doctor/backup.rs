@@ -151,7 +151,7 @@ fn retention_finding(error: &str, backup_name: &str) -> Finding {
         without_final_period(error)
     );
     let fix = "Allow the server to list and delete objects under `backup_url`. It tries again \
-               after its next base backup. Do not delete objects by age, because new backups reuse \
+               at growing intervals. Do not delete objects by age, because new backups reuse \
                old objects.";
     Finding::new(
         Kind::BackupRetention,

@@ -3,7 +3,7 @@
 //! while another thread uploads the *log* of changes. A *generation* is a part of that log without
 //! a gap.
 //!
-//! Invariant: only an upload, damage or an operator's request makes a job due.
+//! Invariant: only an upload, damage, a failure, a lack of space or an operator makes a job due.
 
 use std::sync::atomic::AtomicBool;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
@@ -37,6 +37,8 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DOUBLINGS_MAX: u32 = 8;
 const RETRY_MAX: Duration = Duration::from_mins(1);
 const RETRY_WITHOUT_BASE_MAX: Duration = Duration::from_secs(5);
+/// The wait after a failed retention job begins at `backup_verify_seconds`, and doubles this often.
+const RETENTION_DOUBLINGS_MAX: u32 = 6;
 
 pub(super) struct Jobs {
     /// The bases of this backup, oldest first.
@@ -46,6 +48,8 @@ pub(super) struct Jobs {
     log_bytes: u64,
     /// The bytes that the newest base had to read even if they were unchanged.
     reread_bytes: u64,
+    /// The size of the journal when the newest base began, if this process began it.
+    journal_bytes: Option<u64>,
     /// When the newest base was completed.
     base_completed_ms: u64,
     is_base_due: bool,
@@ -59,6 +63,9 @@ pub(super) struct Jobs {
     is_retention_due: bool,
     /// The oldest base that the last retention job was told to keep.
     last_retention_base: Option<BaseName>,
+    /// The number of consecutive retention jobs that have failed.
+    retention_failures: u32,
+    retention_retry_at: Option<Instant>,
 }
 
 pub(super) enum Outcome {
@@ -92,6 +99,7 @@ impl Jobs {
             generation,
             log_bytes,
             reread_bytes: 0,
+            journal_bytes: None,
             is_base_due: false,
             failures: 0,
             retry_at: Instant::now(),
@@ -99,6 +107,8 @@ impl Jobs {
             is_base_full: false,
             is_retention_due: false,
             last_retention_base: None,
+            retention_failures: 0,
+            retention_retry_at: None,
         }
     }
 
@@ -130,15 +140,31 @@ impl Jobs {
     pub(super) fn record_upload(&mut self, uploader: &Uploader<'_>, object_count: u64, bytes: u64) {
         self.log_bytes += bytes;
         let first_log = self.bases.last().map_or(0, |base| base.first_log);
-        let age_ms_max = (retention_ms(uploader) / BASES_PER_RETENTION_PERIOD).min(BASE_AGE_MS_MAX);
         // The threshold grows with the cost of a base, so that expensive bases are taken less
         // often.
         let log_bytes_max = LOG_BYTES_PER_BASE.max(2 * self.reread_bytes);
         let is_log_long =
             self.log_bytes >= log_bytes_max || object_count >= first_log + LOG_OBJECTS_PER_BASE;
-        self.is_base_due |=
-            is_log_long || system_ms().abs_diff(self.base_completed_ms) >= age_ms_max;
+        self.is_base_due |= is_log_long || self.is_base_old(uploader);
         self.is_retention_due = true;
+    }
+
+    /// Records that the log is paused for lack of space. If the data has shrunk, only a new base
+    /// can free the space of the old one.
+    pub(super) fn record_pause(&mut self, uploader: &Uploader<'_>) {
+        let Some(disk) = &uploader.archive.data_disk else {
+            return;
+        };
+        let journal_bytes = journal_bytes(uploader);
+        let may_have_shrunk = self
+            .journal_bytes
+            .is_none_or(|before| disk.needs_base(before.saturating_sub(journal_bytes)));
+        self.is_base_due |= may_have_shrunk || self.is_base_old(uploader);
+    }
+
+    fn is_base_old(&self, uploader: &Uploader<'_>) -> bool {
+        let age_ms_max = (retention_ms(uploader) / BASES_PER_RETENTION_PERIOD).min(BASE_AGE_MS_MAX);
+        system_ms().abs_diff(self.base_completed_ms) >= age_ms_max
     }
 
     /// Takes the outcome of a job that has ended, and starts the next one that is due.
@@ -228,6 +254,14 @@ impl Jobs {
         };
         let expired_count = retention::count_expired_bases(&self.bases, cutoff_ms);
         self.is_retention_due |= is_disk_short;
+        if self
+            .retention_retry_at
+            .take_if(|at| *at <= Instant::now())
+            .is_some()
+        {
+            self.last_retention_base = None;
+            self.is_retention_due = true;
+        }
         let mut inventory = uploader.monitor.inventory.lock();
         // Damaged restore points expire on an idle server too, which ends their report.
         let is_retention_due =
@@ -238,6 +272,10 @@ impl Jobs {
 
         let wanted = *self.bases.get(expired_count)?;
         let oldest_kept = inventory.oldest_base_to_keep(&wanted);
+        if is_disk_short {
+            // A paused log earns no credit, and local reads are not billed.
+            inventory.add_read_credit(u64::MAX);
+        }
         // The request remains until the verification has caught up.
         self.is_retention_due = oldest_kept != Some(wanted);
         let oldest_kept = oldest_kept?;
@@ -260,6 +298,7 @@ impl Jobs {
             "a base belongs to the generation of its log"
         );
 
+        self.journal_bytes = Some(journal_bytes(uploader));
         let inventory = uploader.monitor.inventory.lock();
         self.is_base_full = inventory.needs_full_base();
         let previous = if self.is_base_full {
@@ -348,11 +387,15 @@ impl Jobs {
                         "cannot delete expired objects of the backup",
                         &[("why", reason)],
                     );
+                    let wait = Duration::from_secs(uploader.node.settings.backup_verify_seconds)
+                        * (1 << self.retention_failures.min(RETENTION_DOUBLINGS_MAX));
+                    self.retention_retry_at = Some(Instant::now() + wait);
+                    self.retention_failures += 1;
                 } else {
+                    self.retention_retry_at = None;
+                    self.retention_failures = 0;
                     self.bases.retain(|base| base.number >= oldest_kept.number);
                 }
-                // This is set after a failure too, so that retention is repeated only when the next
-                // base expires.
                 self.last_retention_base = Some(oldest_kept);
                 uploader
                     .monitor
@@ -368,4 +411,9 @@ fn retention_ms(uploader: &Uploader<'_>) -> u64 {
         .settings
         .backup_retention_seconds
         .saturating_mul(1000)
+}
+
+fn journal_bytes(uploader: &Uploader<'_>) -> u64 {
+    let segments = uploader.node.journal.segments();
+    segments.iter().map(|segment| segment.used_bytes).sum()
 }

@@ -166,7 +166,9 @@ impl Connection<'_> {
         })?;
         for (name, bytes) in unread {
             let manifest = match self.archive.get_manifest(&self.id, &name) {
-                Err(error) if !is_damage(&error) => return Err(error),
+                Err(error) if !is_damage(&error) && name == *newest => return Err(error),
+                // A restore does not need an older manifest, which the next comparison tries again.
+                Err(error) if !is_damage(&error) => continue,
                 manifest => manifest,
             };
             self.with(|inventory| {

@@ -9,7 +9,7 @@ use menzil_base::clock::system_ms;
 use menzil_base::log;
 
 use super::Verification;
-use super::record::{Damage, Object, ReadProgress, Record};
+use super::record::{Damage, Object, ReadProgress, Record, first_base};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::Manifest;
@@ -41,6 +41,8 @@ pub(crate) struct Inventory {
     /// Whether the store has lost the end of the log, which the uploader then cannot continue.
     pub(crate) is_log_end_lost: bool,
     reads_back: bool,
+    /// The bytes that may be read back beyond the rate. `None` unless retention waits for that.
+    read_credit_bytes: Option<u64>,
 
     pub(super) is_comparison_due: bool,
     /// The numbers of the last explicit check that was requested, and that was answered.
@@ -131,6 +133,7 @@ impl Inventory {
     pub(crate) fn add_log(&mut self, name: LogName, bytes: u64) {
         self.record.log_end = self.record.log_end.max(name.position().next());
         self.logs.insert(name.position(), (name, bytes));
+        self.add_read_credit(bytes);
         if self.logs.len() > LOG_OBJECTS_MAX {
             self.logs.pop_first();
         }
@@ -145,6 +148,11 @@ impl Inventory {
         self.bases.push(StoredBase { name, bytes: None });
         self.record.newest_base = name.number;
         self.add_blocks(archive, name.number, manifest);
+        for block in &manifest.blocks {
+            if first_base(&block.name) == name.number {
+                self.add_read_credit(archive.stored_bytes(block));
+            }
+        }
         self.intact_leftovers.clear();
         self.is_comparison_due = true;
         if was_damaged {
@@ -181,6 +189,12 @@ impl Inventory {
     /// expired. It has no known damage, and it or a later base has been verified.
     pub(crate) fn oldest_base_to_keep(&mut self, wanted: &BaseName) -> Option<BaseName> {
         self.restart_reading_if_due(system_ms());
+        let has_expired = self
+            .bases
+            .first()
+            .is_some_and(|base| base.name.number < wanted.number);
+        let waits_for_reading = has_expired && self.record.read.base < wanted.number;
+        self.read_credit_bytes = waits_for_reading.then_some(self.read_credit_bytes.unwrap_or(0));
         let compared = self.verified?.base;
         let verified = if self.reads_back {
             self.record.read.base.min(compared)
@@ -193,6 +207,21 @@ impl Inventory {
             return None;
         }
         intact.rfind(|base| base.number <= wanted.number.min(verified))
+    }
+
+    /// Lets the reader exceed its rate by `bytes`, if retention is waiting for it.
+    pub(crate) fn add_read_credit(&mut self, bytes: u64) {
+        if let Some(credit) = &mut self.read_credit_bytes {
+            *credit = credit.saturating_add(bytes);
+        }
+    }
+
+    pub(super) fn take_read_credit(&mut self, bytes: u64) -> bool {
+        let rest = self
+            .read_credit_bytes
+            .and_then(|credit| credit.checked_sub(bytes));
+        self.read_credit_bytes = rest.or(self.read_credit_bytes);
+        rest.is_some()
     }
 
     /// Forgets the objects that retention is about to delete.

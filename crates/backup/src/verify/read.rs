@@ -1,7 +1,7 @@
 //! Reads the newest base and its log back at a limited rate, and verifies their checksums.
 //!
-//! Invariant: a base is finished before a newer one is begun, so that retention, which waits for a
-//! verified base, makes progress however fast the server writes.
+//! Invariant: a base is finished before a newer one is begun, unless a read fails. While retention
+//! waits for that, the rate grows with the uploads, so it makes progress however fast they are.
 
 use std::ops::Bound;
 use std::time::{Duration, Instant};
@@ -42,6 +42,7 @@ pub(super) fn run(verifier: &Verifier, bytes_per_second: u64) {
             Ok(None) => began + POLL_EVERY,
             Err(_) => Instant::now() + retry_delay(failures),
         };
+        let read_bytes = result.as_ref().ok().copied().flatten();
         let needs_save = connection.with(|inventory| {
             inventory.read_error = result.err();
             let read = &inventory.record.read;
@@ -53,7 +54,20 @@ pub(super) fn run(verifier: &Verifier, bytes_per_second: u64) {
             verifier.save();
             saved_at = Instant::now();
         }
-        std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
+        pause(verifier, due_at, read_bytes);
+    }
+}
+
+/// Waits until `due_at`, or until the credit covers the object that was read.
+fn pause(verifier: &Verifier, due_at: Instant, read_bytes: Option<u64>) {
+    while let Some(time_left) = due_at.checked_duration_since(Instant::now()) {
+        let mut inventory = verifier.inventory.lock();
+        if inventory.is_closed || read_bytes.is_some_and(|bytes| inventory.take_read_credit(bytes))
+        {
+            return;
+        }
+        drop(inventory);
+        std::thread::sleep(time_left.min(POLL_EVERY));
     }
 }
 
@@ -90,7 +104,11 @@ impl Reader {
                 Err(error) if is_damage(&error) => {
                     inventory.record_damaged(object, error.to_string())
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    // A newer base may not need the object.
+                    self.base = None;
+                    return Err(error);
+                }
             }
             // The reading may have been restarted during the download.
             if inventory.record.read == progress {
