@@ -10,6 +10,7 @@
 //! id is higher than every id in the rollup, so counting a document again changes nothing.
 
 mod fold;
+mod limits;
 mod progress;
 mod query;
 mod readings;
@@ -76,10 +77,9 @@ impl<'a> Series<'a> {
             let Some(before) = tables.state()? else {
                 return Ok(None);
             };
-            let state = State {
-                has_gap: false,
-                ..before.clone()
-            };
+            let mut state = before.clone();
+            state.has_gap = false;
+            state.forget_unreached_limits();
             if !tables.all_exist()? {
                 return tables.create(state).map(Some);
             }
@@ -132,6 +132,9 @@ impl<'a> Series<'a> {
         self.write_even_if_full(|tables, _| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
+            if settings.series_max != state.details.series_max {
+                tables.end_limits(&mut state)?;
+            }
             state.configure(settings);
             tables.save_if_changed(&before, state)
         })
@@ -202,6 +205,10 @@ impl<'a> Series<'a> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let mut state = before.clone();
+            let mut cutoffs = starts.into_iter().zip(before.details.starts);
+            if cutoffs.any(|(new, old)| new < old) {
+                tables.end_limits(&mut state)?;
+            }
             state.details.starts = starts;
             let deleted = tables.delete_expired(&mut state, rows_max)?;
             tables.save_if_changed(&before, state)?;

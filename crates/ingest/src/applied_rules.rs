@@ -75,6 +75,12 @@ impl RuleRecorder {
         if is_recorded || !target.ingest.records_applied_rules() {
             return Ok(false);
         }
+        if let Some(leader) = target.leader
+            && self.recorded.is_some()
+        {
+            // The next leader must find the progress that the record describes.
+            leader.wait_until_sent(&target.backlog.collection);
+        }
         let record = AppliedRules {
             backlog: target.backlog.id.number(),
             sequence: cursor.sequence,

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::tables::{self, Tables};
-use super::{Resolution, Series, State};
+use super::{Series, State};
 use crate::Error;
 use crate::sink::Retention;
 
@@ -104,13 +104,8 @@ fn applied_state(tables: &mut Tables<'_>) -> Result<Option<State>, Error> {
     let Some(mut state) = tables.state()? else {
         return Ok(None);
     };
-    for (resolution, start) in Resolution::ALL.into_iter().zip(&mut state.details.starts) {
-        let table = tables.rollups(resolution);
-        let select = format!("SELECT time FROM {table} ORDER BY time LIMIT 1");
-        tables.db.select(&select, None, &mut |row| {
-            *start = row.integer(0)?.min(*start);
-            Ok(())
-        })?;
-    }
+    state.details.starts = tables.applied_cutoffs(&state)?;
+    // The journal has a separate record of each earlier limit.
+    state.details.earlier_limits.clear();
     Ok(Some(state))
 }

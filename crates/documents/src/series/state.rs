@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::limits::EarlierLimits;
+
 /// The number of earlier values of `time_fields` that are kept. Queries need them when they compute
 /// their result from old documents instead of rollups.
 const HISTORY_MAX: usize = 16;
@@ -51,6 +53,9 @@ pub(super) struct Details {
     /// For each resolution, the time before which rollups have been deleted. Unlike `starts`, it
     /// does not move back when the retention is lengthened.
     pub(super) deleted_before: [i64; 3],
+    /// The limits that have ended, the oldest first. Release 0.3.0 ignores them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) earlier_limits: Vec<EarlierLimits>,
 }
 
 impl State {
@@ -91,6 +96,9 @@ impl State {
         self.details.series_max = source.details.series_max;
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
+        self.details
+            .earlier_limits
+            .clone_from(&source.details.earlier_limits);
     }
 
     /// Returns the time fields that apply to the document with this id.

@@ -144,6 +144,7 @@ impl<'a> Tables<'a> {
         self.create_tables()?;
         self.include_remaining_rows(&mut state, last_id)?;
         state.counted_id = 0;
+        state.forget_unreached_limits();
         self.save(&state)?;
         Ok(state)
     }
@@ -386,7 +387,20 @@ impl<'a> Tables<'a> {
         state: &mut State,
         rows_max: u64,
     ) -> Result<u64, Error> {
-        let starts = state.details.starts;
+        self.delete_before(state, state.details.starts, None, rows_max)
+    }
+
+    /// Like [`Self::delete_expired`], with the cutoffs `starts`. Rollups and latest readings with a
+    /// document after `id_max` are kept.
+    pub(super) fn delete_before(
+        &mut self,
+        state: &mut State,
+        starts: [i64; 3],
+        id_max: Option<u64>,
+        rows_max: u64,
+    ) -> Result<u64, Error> {
+        let id_condition =
+            |column: &str| id_max.map_or_else(String::new, |id| format!(" AND {column} <= {id}"));
         let mut deleted = 0;
         for resolution in Resolution::ALL {
             let start = resolution.select(starts);
@@ -395,7 +409,10 @@ impl<'a> Tables<'a> {
                 continue;
             }
             let table = resolution.select(self.rollups.each_ref());
-            let expired = format!("FROM {table} WHERE time < {start}");
+            let expired = format!(
+                "FROM {table} WHERE time < {start}{}",
+                id_condition("max_id")
+            );
             let count = self.db.execute(&format!(
                 "DELETE {expired} AND (time, series) IN \
                  (SELECT time, series {expired} ORDER BY time LIMIT {})",
@@ -412,7 +429,11 @@ impl<'a> Tables<'a> {
         // Fewer deletions than the limit mean that no expired rollup remains.
         let has_finished_expiry = (1..rows_max).contains(&deleted);
         if start > 0 && has_finished_expiry {
-            let delete = format!("DELETE FROM {} WHERE latest_time < {start}", self.series);
+            let delete = format!(
+                "DELETE FROM {} WHERE latest_time < {start}{}",
+                self.series,
+                id_condition("latest_id")
+            );
             let count = &mut state.details.series_count;
             *count = count.saturating_sub(self.db.execute(&delete)?);
         }

@@ -114,6 +114,11 @@ impl Position {
 }
 
 impl Page {
+    /// Returns the state of the series from which the page was read.
+    pub fn into_source(self) -> State {
+        self.source
+    }
+
     /// Whether the page need not be sent, because it is empty and not the last.
     pub fn is_redundant(&self) -> bool {
         self.rows.is_empty() && self.next.is_some()
@@ -157,6 +162,8 @@ impl Rewind {
                 true
             }
         });
+        // The restored series may count documents again, under other limits.
+        page.source.details.earlier_limits.clear();
         let counted_id = &mut page.position.counted_id;
         *counted_id = counted_id.map(|id| id.min(self.counted_id.cast_unsigned()));
     }
@@ -262,9 +269,10 @@ impl Series<'_> {
 
     /// Counts a bounded number of a follower's documents, to approach the leader's state `source`.
     ///
-    /// Returns the follower's new state, and whether to call this again. If that state has a gap,
-    /// the follower needs a transfer.
+    /// Returns the follower's new state, and whether to call this again. If the final state has a
+    /// gap, the follower needs a transfer.
     pub fn catch_up_step(self, source: &State) -> Result<(State, bool), Error> {
+        let mut may_count = true;
         let (state, deleted) = self.write_even_if_full(|tables, rows_max| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
@@ -272,16 +280,26 @@ impl Series<'_> {
             if state.counted_id >= source.counted_id {
                 state.has_gap = false;
             }
-            let deleted = tables.delete_expired(&mut state, rows_max)?;
+            if let Some(limits) = state.limits_of_next_document() {
+                state.details.series_max = limits.series_max;
+            }
+            let mut deleted = tables.delete_under_earlier_limits(&mut state, rows_max)?;
+            // A later reading must not be added to a rollup that is still to be deleted.
+            may_count = deleted == 0;
+            if may_count {
+                deleted = tables.delete_expired(&mut state, rows_max)?;
+            }
             Ok((tables.save_if_changed(&before, state)?, deleted))
         })?;
-        if state.has_gap || state.counted_id >= source.counted_id {
+        if !may_count || state.has_gap || state.counted_id >= source.counted_id {
             return Ok((state, deleted > 0));
         }
-        let (filled, _) = self.backfill(source.counted_id)?;
+        let limits = state.limits_of_next_document();
+        let until = limits.map_or(u64::MAX, |limits| limits.counted_id);
+        let (filled, _) = self.backfill(until.min(source.counted_id))?;
         let has_advanced = filled.counted_id > state.counted_id;
         // Late readings can make rollups that have already expired, which the next step deletes.
-        let can_expire = source.details.starts != [0; 3];
+        let can_expire = limits.is_some() || source.details.starts != [0; 3];
         let has_more = has_advanced && (can_expire || filled.counted_id < source.counted_id);
         Ok((filled, has_more || deleted > 0))
     }

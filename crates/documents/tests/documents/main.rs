@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod cutting;
 #[cfg(test)]
+mod lagging;
+#[cfg(test)]
 mod payloads;
 #[cfg(test)]
 mod postgres;

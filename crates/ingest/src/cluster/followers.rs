@@ -36,6 +36,8 @@ pub(super) struct Followers {
     pub(super) fetching_members: BTreeSet<NodeId>,
     /// For each member with a link: the id up to which the series of each copy are counted.
     pub(super) counted_ids: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// For each member with a link: the last revision of each collection that it has completely.
+    pub(super) sent_revisions: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// The unfinished transfers of series to this node, each with its source.
     pub(super) incoming_transfers: BTreeMap<Generation, (NodeId, Position)>,
     /// The collections that this leader has brought up to date, which are the ones it sends.
@@ -207,6 +209,28 @@ impl Leader {
             settled.index_version = settled.index_version.max(wanted.index_version);
         }
         Ok(())
+    }
+
+    /// Waits until a majority has all changes of a collection, including its series and deletions.
+    /// It gives up after [`TIMEOUT`], because members with a full disk may need the next rules.
+    pub(crate) fn wait_until_sent(&self, name: &CollectionName) {
+        let (Ok(cluster), Some(members)) = (self.cluster(), self.members()) else {
+            return;
+        };
+        let mut followers = self.followers.lock();
+        let Some(opened) = followers.open_collections.get(name).copied() else {
+            return;
+        };
+        let deadline = Instant::now() + TIMEOUT;
+        while !self.has_ended() && Instant::now() < deadline {
+            let sent = |id| followers.sent_revisions.get(&id)?.get(&opened.generation);
+            if members
+                .has_quorum(|id| id == cluster.local_id() || sent(id) >= Some(&opened.revision))
+            {
+                return;
+            }
+            self.changed.wait_for(&mut followers, RECHECK_INTERVAL);
+        }
     }
 
     /// Waits until the copies of a majority meet a condition. This node always counts as meeting

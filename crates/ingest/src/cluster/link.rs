@@ -16,7 +16,7 @@ use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
-use parking_lot::WaitTimeoutResult;
+use parking_lot::{MappedMutexGuard, MutexGuard, WaitTimeoutResult};
 
 use super::connection::Connection;
 use super::followers::{Followers, OpenCollection};
@@ -38,8 +38,6 @@ struct Link<'a> {
     connection: Connection<'a>,
     /// The member's copies.
     remote_copies: Vec<CopyState>,
-    /// For each collection, the last revision that was sent completely.
-    sent_revisions: BTreeMap<Generation, u64>,
     /// The progress of sending the collections' time series to the member.
     series: Sender,
 }
@@ -85,7 +83,6 @@ impl<'a> Link<'a> {
             peer,
             connection: Connection::new(leader, peer),
             remote_copies: Vec::new(),
-            sent_revisions: BTreeMap::new(),
             series: Sender::default(),
         };
         let mut pause = RETRY_MIN;
@@ -107,6 +104,14 @@ impl<'a> Link<'a> {
         let mut followers = leader.followers.lock();
         followers.copy_states.remove(&peer);
         followers.counted_ids.remove(&peer);
+        followers.sent_revisions.remove(&peer);
+    }
+
+    /// Locks the followers, and returns the revisions that were sent to this member.
+    fn sent_revisions(&self) -> MappedMutexGuard<'a, BTreeMap<Generation, u64>> {
+        MutexGuard::map(self.leader.followers.lock(), |followers| {
+            followers.sent_revisions.entry(self.peer).or_default()
+        })
     }
 
     fn is_needed(&self) -> bool {
@@ -119,7 +124,7 @@ impl<'a> Link<'a> {
         let listed = self.connection.request_copy_states(&Request::List)?;
         if listed != self.remote_copies {
             // The copies have changed unexpectedly, so every collection must be compared again.
-            self.sent_revisions.clear();
+            self.sent_revisions().clear();
             self.series = Sender::default();
         }
         self.remote_copies = listed;
@@ -185,7 +190,7 @@ impl<'a> Link<'a> {
             // Confirm the leadership first. A former leader would mistake the collections that its
             // successor has created for deleted ones.
             self.leader.sync()?;
-            self.sent_revisions.remove(&copy.generation);
+            self.sent_revisions().remove(&copy.generation);
             self.remote_copies.retain(|other| other.name != copy.name);
             self.connection
                 .request_copy_states(&Request::Remove(copy.name, copy.generation))?;
@@ -198,7 +203,7 @@ impl<'a> Link<'a> {
         let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
         for (name, opened) in collections {
-            if self.sent_revisions.get(&opened.generation) == Some(&opened.revision) {
+            if self.sent_revisions().get(&opened.generation) == Some(&opened.revision) {
                 continue;
             }
             has_more |= if self.series.is_transferring(opened.generation) {
@@ -243,8 +248,9 @@ impl<'a> Link<'a> {
         if series_are_behind || !has_all_rows {
             return Ok(true);
         }
-        self.sent_revisions
+        self.sent_revisions()
             .insert(opened.generation, opened.revision);
+        self.leader.changed.notify_all();
         Ok(false)
     }
 

@@ -159,7 +159,8 @@ impl Sender {
         let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
         };
-        if state.has_gap {
+        // The member first finishes its deletions, because a transfer only adds and replaces rows.
+        if state.has_gap && !has_more {
             self.transfers
                 .entry(generation)
                 .or_insert_with(|| Position::start(Some(&state)));
@@ -242,9 +243,9 @@ impl Leader {
         counted
     }
 
-    /// Copies the rollups of the member that has counted furthest, if this node may lack documents
-    /// that the member has counted. At the deadline the call fails, and the next call continues
-    /// from the same position.
+    /// Catches up with the member that has counted furthest. Its rollups are copied if this node may
+    /// lack documents that it has counted. At the deadline the call fails, and the next call
+    /// continues from the same position.
     pub(super) fn pull_series(
         &self,
         copies: &Copies,
@@ -255,8 +256,9 @@ impl Leader {
         let database = copies.database(name, generation);
         let series = Series::new(&database, name);
         let local = series.state()?;
-        let mut followers = self.followers.lock();
-        let furthest = followers
+        let furthest = self
+            .followers
+            .lock()
             .counted_ids
             .iter()
             .filter_map(|(node, counted_ids)| Some((*counted_ids.get(&generation)?, *node)))
@@ -264,6 +266,18 @@ impl Leader {
         let Some((counted_id, source_node)) = furthest else {
             return Ok(());
         };
+        if let Some(local) = &local {
+            if local.counted_id < counted_id {
+                let position = Position::start(Some(local));
+                let mut connection = Connection::new(self, source_node);
+                // One failing member must not block a collection whose documents this node has.
+                if let Ok(page) = read_page(&mut connection, name, generation, position) {
+                    follow(series, &page.into_source(), deadline)?;
+                }
+            } else if local.has_changed_limits_since(local.counted_id) {
+                follow(series, local, deadline)?;
+            }
+        }
         let is_needed = local
             .as_ref()
             .is_none_or(|state| state.has_gap && state.counted_id < counted_id);
@@ -271,11 +285,12 @@ impl Leader {
             return Ok(());
         }
 
-        let unfinished = followers
+        let unfinished = self
+            .followers
+            .lock()
             .incoming_transfers
             .remove(&generation)
             .filter(|(id, _)| *id == source_node && local.is_some());
-        drop(followers);
         let start = match unfinished {
             Some((_, position)) => position,
             None => Position::start(local.as_ref()),
@@ -297,10 +312,7 @@ impl Leader {
         let mut next = Some(start);
         let mut connection = Connection::new(self, source_node);
         while let Some(position) = next {
-            let read = SeriesRequest::Read(collection_key(name, generation), position);
-            let SeriesReply::Page(Some(page)) = connection.request_series(read)? else {
-                return Err(malformed());
-            };
+            let page = read_page(&mut connection, name, generation, position)?;
             series.write_page(&page)?;
             next = page.next;
             if let Some(position) = next
@@ -310,13 +322,44 @@ impl Leader {
                     .lock()
                     .incoming_transfers
                     .insert(generation, (source_node, position));
-                return Err(Error::Unavailable(
-                    "copying the series from another node: not finished yet".to_owned(),
-                ));
+                return Err(not_finished());
             }
         }
         Ok(())
     }
+}
+
+/// Counts a new leader's documents under the limits that earlier leaders applied. At the deadline,
+/// the documents under the source's current limits are left to the collection's writer.
+fn follow(series: Series<'_>, source: &State, deadline: Instant) -> Result<(), Error> {
+    // Counting can fail on a full disk, where the collection must open so that retention can make
+    // room. The writer continues the counting, and reports a lasting error.
+    while let Ok((state, true)) = series.catch_up_step(source) {
+        if Instant::now() >= deadline {
+            if source.has_changed_limits_since(state.counted_id) {
+                return Err(not_finished());
+            }
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn read_page(
+    connection: &mut Connection<'_>,
+    name: &CollectionName,
+    generation: Generation,
+    position: Position,
+) -> Result<Page, Error> {
+    let read = SeriesRequest::Read(collection_key(name, generation), position);
+    let SeriesReply::Page(Some(page)) = connection.request_series(read)? else {
+        return Err(malformed());
+    };
+    Ok(page)
+}
+
+fn not_finished() -> Error {
+    Error::Unavailable("copying the series from another node: not finished yet".to_owned())
 }
 
 fn collection_key(name: &CollectionName, generation: Generation) -> CollectionKey {

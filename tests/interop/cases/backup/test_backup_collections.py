@@ -1,6 +1,7 @@
 """A restore has the server's documents and rollups after changes of rules, and bases reuse a collection's blocks."""
 
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -163,17 +164,66 @@ def test_a_cluster_is_restored_after_changes_under_two_leaders(site, directory, 
     cluster, changes = site.cluster(3, directory), Changes(seed)
     uploaded(*cluster)
     for step in range(6):
-        if step == 1:
+        if step == 3:
             lose(cluster.leader())
         for name in NAMES:
             fields = {key: changes.dice.choice(values) for key, values in CHOICES.items()} if step < 4 else {}
             ask(cluster, "PUT", f"ingest-rules/%2F/{name}", rule_of(name, fields))
-        changes.publish(cluster.leader())
-        for name in NAMES:
-            ask(cluster, "POST", f"collections/%2F/{name}/find", {})
+        # The first messages may be stored under earlier rules. Later ones carry those rules' last deletions.
+        for _ in range(2 if step == 2 else 1):
+            changes.publish(cluster.leader())
+            for name in NAMES:
+                ask(cluster, "POST", f"collections/%2F/{name}/find", {})
     expected = contents(cluster.leader())
     uploaded(*cluster.running())
     lose(*cluster.running())
+    assert_equal(site.restore_cluster(directory), expected)
+
+
+@pytest.mark.parametrize("catches_up_as", ["follower", "leader"])
+def test_a_member_that_missed_changes_of_rules_becomes_the_leader(site, directory, catches_up_as):
+    cluster = site.cluster(3, directory)
+    uploaded(*cluster)
+    member, seeds = cluster.followers()[0], itertools.count()
+    aged = {"hour_max_age_seconds": 3600}
+    limits = {"raised": ({"series_max": 3}, {}), "lowered": ({}, {"series_max": 3}), "aged": (aged, {}),
+              "gap": (aged | {"max_documents": 2}, {})}
+
+    def apply(rules, *counts):
+        for name, fields in rules.items():
+            ask(cluster, "PUT", f"ingest-rules/%2F/{name}", rule_of(name, fields))
+        for count in counts:
+            send(cluster.leader(), fleet(next(seeds), count))
+            for name in rules:
+                ask(cluster, "POST", f"collections/%2F/{name}/find", {})
+
+    def counted(node):
+        with contextlib.suppress(sqlite3.OperationalError), database(node) as db:
+            return db.execute("SELECT collection, counted_id FROM _rollups").fetchall()
+
+    def catch_up():
+        until((member.data / "collections" / "menzil.sqlite").exists, "the member's file")
+        until(lambda: counted(member) == counted(cluster.leader()), "the member's series")
+
+    def lead():
+        member.ctl("move_leader", member.name)
+        until(lambda: cluster.leader() is member, "the new leader")
+
+    apply({name: {} for name in limits}, 1)
+    catch_up()
+    with database(member) as blocker:
+        blocker.execute("BEGIN IMMEDIATE")
+        apply({name: first for name, (first, _) in limits.items()}, 1, 40, 1)
+        apply({name: second for name, (_, second) in limits.items()}, 1, 1, 1)
+        expected = contents(cluster.leader())
+        if catches_up_as == "leader":
+            lead()
+    if catches_up_as == "follower":
+        catch_up()
+        lead()
+    assert_equal(member, expected)
+    uploaded(*cluster)
+    lose(*cluster)
     assert_equal(site.restore_cluster(directory), expected)
 
 

@@ -1,0 +1,96 @@
+//! Remembers the earlier limits of a collection's series, so that a cluster member that is behind
+//! counts and deletes what the leader did. Counting a document adds its readings to the series.
+//!
+//! Invariant: earlier limits delete only rollups that the leader has deleted.
+
+use serde::{Deserialize, Serialize};
+
+use super::tables::Tables;
+use super::{Resolution, State};
+use crate::Error;
+
+/// The number of earlier limits that are kept.
+const HISTORY_MAX: usize = 16;
+
+/// Limits that ended because `series_max` changed or a retention was lengthened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EarlierLimits {
+    /// The last document that was counted under these limits.
+    pub(super) counted_id: u64,
+    pub(super) series_max: u64,
+    /// For each resolution, the time before which all rollups had been deleted.
+    starts: [i64; 3],
+}
+
+impl State {
+    /// Whether the limits have changed since the document with this id was counted.
+    pub fn has_changed_limits_since(&self, id: u64) -> bool {
+        let last = self.details.earlier_limits.last();
+        last.is_some_and(|limits| limits.counted_id >= id)
+    }
+
+    /// Returns the limits for the next document, unless the current ones apply to it.
+    pub(super) fn limits_of_next_document(&self) -> Option<EarlierLimits> {
+        let mut history = self.details.earlier_limits.iter().copied();
+        history.find(|limits| limits.counted_id > self.counted_id)
+    }
+
+    /// Forgets the limits that this node has not reached, when it begins to write the series.
+    pub(super) fn forget_unreached_limits(&mut self) {
+        let history = &mut self.details.earlier_limits;
+        history.retain(|limits| limits.counted_id <= self.counted_id);
+    }
+}
+
+impl Tables<'_> {
+    /// Adds the current limits to the earlier ones. Call it before changing them.
+    pub(super) fn end_limits(&mut self, state: &mut State) -> Result<(), Error> {
+        let ended = EarlierLimits {
+            counted_id: state.counted_id,
+            series_max: state.details.series_max,
+            starts: self.applied_cutoffs(state)?,
+        };
+        let history = &mut state.details.earlier_limits;
+        let is_repetition = history
+            .last()
+            .is_some_and(|last| last.counted_id == ended.counted_id && last.starts == ended.starts);
+        if ended.counted_id > 0 && !is_repetition {
+            history.push(ended);
+            history.drain(..history.len().saturating_sub(HISTORY_MAX));
+        }
+        Ok(())
+    }
+
+    /// Returns cutoffs that exclude the rollups that retention has yet to delete.
+    pub(super) fn applied_cutoffs(&mut self, state: &State) -> Result<[i64; 3], Error> {
+        let mut starts = state.details.starts;
+        for (resolution, start) in Resolution::ALL.into_iter().zip(&mut starts) {
+            let table = self.rollups(resolution);
+            let select = format!("SELECT time FROM {table} ORDER BY time LIMIT 1");
+            self.db.select(&select, None, &mut |row| {
+                *start = row.integer(0)?.min(*start);
+                Ok(())
+            })?;
+        }
+        Ok(starts)
+    }
+
+    /// Deletes at most `rows_max` rollups under the limits that ended at this node's last counted
+    /// document. A node with a gap skips the later documents, so it also applies their limits.
+    pub(super) fn delete_under_earlier_limits(
+        &mut self,
+        state: &mut State,
+        rows_max: u64,
+    ) -> Result<u64, Error> {
+        for limits in state.details.earlier_limits.clone() {
+            let id = limits.counted_id;
+            if id == state.counted_id || (state.has_gap && id > state.counted_id) {
+                let deleted = self.delete_before(state, limits.starts, Some(id), rows_max)?;
+                if deleted > 0 {
+                    return Ok(deleted);
+                }
+            }
+        }
+        Ok(0)
+    }
+}
