@@ -299,7 +299,13 @@ impl Client {
 
     /// Converts an error response into an error with an exit code and, where possible, advice.
     fn refusal_error(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
-        let reason = refusal_reason(status, error_body);
+        let reason = match field(error_body, "reason").as_str() {
+            // A refused promotion has a line for each choice and for its command.
+            Some(text) if path.ends_with("standby/promote") => {
+                join(text.lines().map(escape_controls), "\n")
+            }
+            Some(_) | None => refusal_reason(status, error_body),
+        };
         let alarms = array_items(field(error_body, "alarms"));
         let kind = field(error_body, "error").as_str();
         let cause = Cause::from_response(status.as_u16(), kind, &reason);
