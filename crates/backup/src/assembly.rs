@@ -13,8 +13,8 @@ use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::backup::{self, BackupError, Until};
 use menzil_journal::{Journal, Options, OsDisk};
 
-use crate::continuation::Continuation;
 use crate::error::Error;
+use crate::format::Continuation;
 use crate::history::HistoryFile;
 use crate::mirror::Mirror;
 use crate::survey::restore_point_ms;
@@ -109,15 +109,8 @@ impl<'a> StagedRestore<'a> {
     }
 
     /// Takes the replicas of these Raft groups, with their collections, from another member's
-    /// mirror.
-    pub(crate) fn import_replicas(
-        &mut self,
-        mirror: &Mirror,
-        until: Until,
-        groups: &[u64],
-    ) -> Result<(), Error> {
-        // Replicas are read from a journal, so the other mirror is first restored separately.
-        let mut other = Self::new(self.target, mirror, until)?;
+    /// backup. Replicas are read from a journal, so that backup is first restored separately.
+    pub(crate) fn import_replicas(&mut self, mut other: Self, groups: &[u64]) -> Result<(), Error> {
         let (other_journal, other_replicas) = open_replicas(&other.directory)?;
         let (journal, replicas) = match &mut self.replicas {
             Some(replicas) => replicas,
@@ -126,7 +119,9 @@ impl<'a> StagedRestore<'a> {
         for group in groups {
             let vhost = replicas
                 .import(journal, &other_replicas, &other_journal, GroupId(*group))
-                .map_err(|error| Error::Other(format!("backup {}: {error}", mirror.id)))?;
+                .map_err(|error| {
+                    Error::Other(format!("backup {}: {error}", other.outcome.backup))
+                })?;
             if let Some(vhost) = vhost {
                 collections::move_file(&other.directory, &self.directory, &vhost)
                     .map_err(Error::with_path(&self.directory))?;

@@ -25,11 +25,12 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, unknown_format_error};
-use crate::continuation::{Continuation, LOG_START};
 use crate::error::Error;
-use crate::format::{Block, DATA_BYTES_MAX, LogEntry, Manifest, Piece, State, segment_name};
+use crate::format::{
+    Block, Continuation, DATA_BYTES_MAX, LogEntry, Manifest, Piece, State, segment_name,
+};
 use crate::leftovers::{Leftovers, Receipts, is_backup_file};
-use crate::names::{BaseName, LogName, LogPosition, block_key};
+use crate::names::{BaseName, LOG_START, LogName, LogPosition, block_key};
 use crate::parallel;
 use crate::survey::Logs;
 use crate::target::{create_directory, remove_directory, sync_directory};
@@ -192,6 +193,20 @@ impl Mirror {
     /// Returns the offset at which the data of a file ends.
     pub(crate) fn file_end(&self, name: &str) -> Option<u64> {
         self.files.get(name).map(|(_, end)| *end)
+    }
+
+    /// Returns the size of the downloaded data.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.files.values().map(|(_, end)| end).sum()
+    }
+
+    /// Returns a file that was deleted or truncated after its download, if there is one.
+    pub(crate) fn incomplete_file(&self, root: &Path) -> Option<PathBuf> {
+        let directory = self.directory(root);
+        self.files.iter().find_map(|(name, (_, end))| {
+            let path = directory.join(name);
+            (!has_length(&path, *end)).then_some(path)
+        })
     }
 
     /// Whether the piece has been downloaded.
@@ -508,12 +523,17 @@ fn prepare_directory(
             && let Some(&(salt, end)) = previous.files.get(&piece.file)
             && salt == piece.salt
             && let source = previous.directory(root).join(&piece.file)
+            && has_length(&source, end)
             && fs::hard_link(source, directory.join(&piece.file)).is_ok()
         {
             mirror.files.insert(piece.file.clone(), (salt, end));
         }
     }
     Ok(leftovers)
+}
+
+fn has_length(path: &Path, bytes_min: u64) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.len() >= bytes_min)
 }
 
 fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {

@@ -2,14 +2,14 @@
 //!
 //! Invariants:
 //! - Nothing is deleted until the history that remains, the *successor*, has been read completely.
-//! - A restore sees all of the history or none of it, because a [`marker`] hides it first.
+//! - A restore sees all of the history or none of it, because a [`Marker`] hides it first.
 
-mod marker;
 mod refusal;
 
 use menzil_base::clock::system_ms;
 
 use crate::archive::Archive;
+use crate::archive::marker::{End, Marker};
 use crate::continuation::admit_successors;
 use crate::error::Error;
 use crate::history::{Choice, Summary, choose};
@@ -18,8 +18,6 @@ use crate::names::{LogPosition, block_key};
 use crate::read_back::{no_base_error, read_back};
 use crate::replicas::{newest_catalog, plan};
 use crate::survey::{Writer, read_writers};
-use marker::Marker;
-pub(crate) use marker::hide_removed;
 pub use refusal::RemovalError;
 
 /// The maximum number of log object keys that are listed before the objects are deleted.
@@ -73,10 +71,14 @@ impl<'a> Removal<'a> {
         let ids = archive.list_writer_ids()?;
         let mut writers = read_writers(archive, &ids)?;
         admit_successors(archive, &mut writers)?;
+        // A backup without manifests can also be removed alone, under its own ID.
+        for writer in writers.iter_mut().filter(|writer| writer.id != id) {
+            writer.identify_member(archive)?;
+        }
         let histories = Summary::of_writers(&writers);
         let (own, others): (Vec<_>, Vec<_>) = writers
             .into_iter()
-            .partition(|writer| writer.source_id() == id);
+            .partition(|writer| writer.source_id() == id || writer.is_unfinished_member_of(id));
         if let Some(member) = others.iter().find(|writer| writer.id == id) {
             let cluster = member.source_id().to_owned();
             return Err(RemovalError::Member { cluster });
@@ -86,7 +88,7 @@ impl<'a> Removal<'a> {
                 .remove(id)
                 .ok_or(RemovalError::NotFound)?
         } else {
-            Marker::of_writers(&own)
+            marker_of(&own)
         };
         let successor = choose_successor(id, &histories)?;
         let removal = Self {
@@ -293,5 +295,19 @@ fn delete_log(archive: &Archive, id: &str) -> Result<(), Error> {
         if keys.len() < PAGE_KEYS_MAX {
             return Ok(());
         }
+    }
+}
+
+fn marker_of(writers: &[Writer]) -> Marker {
+    let entry = |writer: &Writer| {
+        let end = End {
+            base: writer.bases.last().copied(),
+            generation: writer.log_end().generation,
+            next_log: writer.log_end().number,
+        };
+        (writer.id.clone(), end)
+    };
+    Marker {
+        writers: writers.iter().map(entry).collect(),
     }
 }

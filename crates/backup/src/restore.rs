@@ -11,6 +11,7 @@
 mod members;
 mod retrieval;
 mod salvage;
+mod selection;
 mod verification;
 
 use std::fmt;
@@ -24,10 +25,10 @@ use crate::assembly::{PrepareFn, RestoreOutcome, StagedRestore};
 use crate::error::Error;
 use crate::format::format_time;
 use crate::mirror::{Download, Mirror, Progress, directories_of};
-use crate::selection::Selection;
 use crate::survey::{Writer, restore_point_ms};
 use crate::target::{RESTORE_MARKER, TargetDirectory};
 use salvage::RepairFn;
+pub use selection::Selection;
 
 /// The options of a restore.
 pub struct Restore<'a> {
@@ -171,7 +172,7 @@ impl Restore<'_> {
         };
         let mut mirrors = vec![sources.primary];
         for (mirror, groups) in sources.imports {
-            staged.import_replicas(&mirror, until, &groups)?;
+            staged.import_replicas(StagedRestore::new(target, &mirror, until)?, &groups)?;
             mirrors.push(mirror);
         }
         Ok((staged, mirrors))

@@ -15,6 +15,7 @@
 
 mod decision;
 mod follower;
+mod integrity;
 mod mirrors;
 mod promotion;
 mod stored;

@@ -284,6 +284,28 @@ impl Writer {
         end.or(start).unwrap_or_default()
     }
 
+    /// Returns the newest state that can be read, whether or not it can be restored.
+    pub(crate) fn newest_state(&self) -> Option<&State> {
+        if let Tail::WithoutBase(state) = &self.tail {
+            return Some(state);
+        }
+        self.state.as_ref().ok().or(self.unfinished.as_ref())
+    }
+
+    /// Whether the writer belongs to this cluster, and has not uploaded its first base.
+    pub(crate) fn is_unfinished_member_of(&self, cluster: &str) -> bool {
+        let own = self
+            .unfinished
+            .as_ref()
+            .and_then(|state| state.cluster.as_ref());
+        own.is_some_and(|own| own.id == cluster)
+    }
+
+    /// Whether the writer has unknown records that a backup which ends at `time_ms` may lack.
+    pub(crate) fn has_unknown_records_after(&self, time_ms: u64) -> bool {
+        matches!(self.tail, Tail::Damaged(_)) && self.written_ms > time_ms
+    }
+
     pub(crate) fn has_uploaded_base(&self) -> bool {
         self.time_ms > 0
     }

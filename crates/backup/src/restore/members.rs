@@ -10,13 +10,14 @@ use menzil_cluster::GroupId;
 use menzil_journal::backup::Until;
 
 use super::Restore;
+use super::Selection;
 use super::retrieval::Retrieved;
 use crate::error::Error;
 use crate::format::{ClusterState, format_time};
 use crate::mirror::Mirror;
 use crate::replicas::{newest_catalog, plan};
-use crate::selection::Selection;
 use crate::survey::Writer;
+use crate::tail::Tail;
 
 /// The mirrors from which a cluster is restored.
 pub(super) struct Sources {
@@ -173,6 +174,9 @@ impl Restore<'_> {
                 mirror,
                 damage: None,
             };
+            if let (Until::End, Tail::Damaged(error)) = (until, &writer.tail) {
+                member.damage = Some(error.to_string());
+            }
             if let (Until::End, Some(base), Ok(end)) = (until, writer.bases.last(), &writer.state)
                 && let Some(log) = self.unfinished_log(&writer.id, base, end)?
             {
@@ -277,8 +281,14 @@ fn describe_loss(members: &[Member<'_>], until: Until) -> Option<String> {
             !intact.iter().any(|other| {
                 // At a time, the states include some later entries, so their indexes may differ.
                 let has_passed_time = until != Until::End && other.reaches_point;
+                let may_be_behind = member
+                    .writer
+                    .has_unknown_records_after(other.writer.time_ms);
                 other.known.replicas.get(&group).is_some_and(|replica| {
-                    replica >= last || has_passed_time || other.is_named || is_removed
+                    (replica >= last && !may_be_behind)
+                        || has_passed_time
+                        || other.is_named
+                        || is_removed
                 })
             })
         })
@@ -293,7 +303,7 @@ fn describe_loss(members: &[Member<'_>], until: Until) -> Option<String> {
     }
     (!lost.is_empty()).then(|| {
         format!(
-            "no intact backup has the last records of {}",
+            "no intact backup is known to have the last records of {}",
             lost.join(", ")
         )
     })

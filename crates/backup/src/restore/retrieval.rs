@@ -5,11 +5,12 @@ use std::path::Path;
 use menzil_journal::backup::Until;
 
 use super::Restore;
-use crate::continuation::{Ancestry, Continuation, LOG_START};
+use super::salvage::NOTHING_WHOLE;
+use crate::continuation::Ancestry;
 use crate::error::Error;
-use crate::format::{State, format_time};
+use crate::format::{Continuation, State, format_time};
 use crate::mirror::{Download, Mirror};
-use crate::names::{BaseName, LogPosition, block_key, parse_block_name};
+use crate::names::{BaseName, LOG_START, LogPosition, block_key, parse_block_name};
 use crate::survey::{Writer, covers_time, list_log_from, restore_point_ms};
 
 /// How long before a base a restore point may be. A base contains the journal since the last
@@ -65,6 +66,13 @@ impl Restore<'_> {
             bases = current;
             retrieved = self.try_bases(&download, &writer.id, &bases, until)?;
         }
+        if retrieved.mirror.is_none()
+            && let Some(best) = bases.last()
+            && let Some(mirror) = self.replace_bases(&download, writer, best, until)?
+        {
+            retrieved.mirror = Some(mirror);
+            retrieved.is_complete = true;
+        }
         if let (Some(mirror), Some(root)) = (&retrieved.mirror, root) {
             mirror
                 .remove_later_files(root)
@@ -83,6 +91,9 @@ impl Restore<'_> {
                  backups, and `--from ID` selects one",
                 writer.id
             );
+            if self.can_salvage(writer) && self.has_one_block(writer) {
+                return Err(Error::Other(format!("{problem}; {NOTHING_WHOLE}")));
+            }
             if self.can_salvage(writer) && !self.allows_partial {
                 return Err(Error::Incomplete(format!(
                     "{problem}. Use --partial to salvage the records that are whole"
@@ -154,7 +165,7 @@ impl Restore<'_> {
             return Err(Error::PointNotCovered);
         }
         self.inform(format!(
-            "it has no base yet, so its log is added to backup {}",
+            "it has no usable base, so its log is added to backup {}",
             start.id
         ));
         let mut retrieved = Retrieved::default();
@@ -179,6 +190,38 @@ impl Restore<'_> {
             .mirror
             .take_if(|mirror| mirror.next_log == LOG_START.number);
         Ok(retrieved)
+    }
+
+    /// Uses the predecessor of a writer whose bases are damaged, if that loses nothing.
+    fn replace_bases(
+        &self,
+        download: &Download<'_>,
+        writer: &Writer,
+        best: &BaseName,
+        until: Until,
+    ) -> Result<Option<Mirror>, Error> {
+        if until != Until::End || writer.log_end().generation != LOG_START.generation {
+            return Ok(None);
+        }
+        let state_of = |base: &BaseName| match self.archive.get_manifest(&writer.id, base) {
+            Err(Error::Damaged { .. }) => Ok(None),
+            manifest => manifest.map(|manifest| Some(manifest.state)),
+        };
+        // Only the first manifest records the point at which the log begins.
+        let first = state_of(writer.bases.first().unwrap_or(best))?;
+        let Some(start) = first.and_then(|state| state.continues) else {
+            return Ok(None);
+        };
+        let base_end = state_of(best)?.map_or(0, |state| state.mark.last_batch);
+        let retrieved = match self.try_predecessor(download, writer, &start, until) {
+            Err(Error::Unreadable(_)) => return Ok(None),
+            retrieved => retrieved?,
+        };
+        Ok(retrieved.mirror.filter(|mirror| {
+            retrieved.is_complete
+                && mirror.next_log >= best.first_log
+                && mirror.state.mark.last_batch >= base_end
+        }))
     }
 
     /// Downloads the last of `bases` that is whole, with its log.

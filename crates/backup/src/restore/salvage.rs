@@ -22,8 +22,11 @@ use crate::names::BaseName;
 use crate::survey::Writer;
 use crate::target::{TargetDirectory, create_directory};
 
+pub(super) const NOTHING_WHOLE: &str =
+    "nothing can be salvaged, because no block of the base is whole, and the log needs its base";
+
 /// Repairs the journal in a directory, and tells the user which records are lost.
-pub type RepairFn<'a> = &'a dyn Fn(&Path) -> io::Result<()>;
+pub(super) type RepairFn<'a> = &'a dyn Fn(&Path) -> io::Result<()>;
 
 impl Restore<'_> {
     /// Whether a salvage is supported. A repair never drops the records of a cluster member.
@@ -31,6 +34,14 @@ impl Restore<'_> {
         self.until == Until::End
             && !writer.bases.is_empty()
             && writer.state.as_ref().is_ok_and(|state| !state.is_member)
+    }
+
+    /// Whether the newest base has only one block, whose loss leaves nothing to salvage.
+    pub(super) fn has_one_block(&self, writer: &Writer) -> bool {
+        writer.bases.last().is_some_and(|base| {
+            let manifest = self.archive.get_manifest(&writer.id, base);
+            manifest.is_ok_and(|manifest| manifest.blocks.len() == 1)
+        })
     }
 
     /// Stages the newest base and its log without the damaged blocks. Returns `None` if no part of
@@ -42,6 +53,7 @@ impl Restore<'_> {
         repair: RepairFn<'_>,
     ) -> Result<Option<(StagedRestore<'t>, Mirror)>, Error> {
         let Some((base, manifest)) = self.newest_manifest(writer)? else {
+            self.warn("nothing can be salvaged, because every manifest is damaged".to_owned());
             return Ok(None);
         };
         let root = &target.download_dir;
@@ -50,6 +62,7 @@ impl Restore<'_> {
         let mut mirror =
             download.fetch_base_with(&writer.id, base, &manifest, None, Some(&mut lost))?;
         if lost.len() == manifest.blocks.len() {
+            self.warn(NOTHING_WHOLE.to_owned());
             return Ok(None);
         }
         for block in &lost {

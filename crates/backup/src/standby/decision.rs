@@ -33,7 +33,15 @@ pub(super) fn known_histories(view: &View, stored: &StoredState) -> Vec<Summary>
         .map(|mirror| (&*mirror.id, &mirror.state));
     let mut states: Vec<_> = in_store.chain(in_copy).collect();
     // The map keeps the last state of each writer.
-    states.sort_by_key(|(_, state)| (state.mark.last_batch, state.time_ms));
+    states.sort_by_key(|(_, state)| {
+        let last_batch = state.mark.last_batch;
+        // The store can show writes after the last batch that it can restore.
+        let last_write = state
+            .history
+            .as_ref()
+            .map_or(0, |history| history.writes.last_batch);
+        (last_batch.max(last_write), last_batch, state.time_ms)
+    });
     let states = BTreeMap::from_iter(states);
 
     let mut histories = Summary::of_writers(others);

@@ -4,19 +4,20 @@
 //! a damaged object, because a server repairs both with a new base.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
+use menzil_cluster::GroupId;
 use menzil_journal::backup::Until;
 
 use super::follower::{Follower, Round};
-use super::stored::Mirrors;
+use super::stored::{Mirrors, cluster_states};
 use crate::error::Error;
 use crate::mirror::{Download, Mirror};
 use crate::names::{BaseName, LogPosition};
 use crate::read_back::no_base_error;
 use crate::replicas::newest_catalog;
-use crate::survey::{Logs, without_forks};
+use crate::survey::{Logs, Writer, without_forks};
 
 /// The number of bases that are tried for a new mirror if the newest ones are damaged.
 const BASES_TRIED_MAX: usize = 3;
@@ -59,7 +60,8 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Returns the IDs of the history's writers, except for nodes that have left the cluster.
+    /// Returns the IDs of the history's writers, except for nodes that have left the cluster. A
+    /// member without a base is included, because its log may show records that the others lack.
     fn writers_to_follow(&self, slot: Slot) -> BTreeSet<String> {
         let source = match slot {
             Slot::Current => &self.stored.source,
@@ -69,8 +71,18 @@ impl<'a> Follower<'a> {
             .view
             .writers
             .iter()
-            .filter(|writer| writer.has_uploaded_base() && writer.source_id() == source)
-            .map(|writer| (&writer.id, writer.cluster()));
+            .filter(|writer| {
+                (writer.has_uploaded_base() && writer.source_id() == source)
+                    || writer.is_unfinished_member_of(source)
+            })
+            .map(|writer| {
+                (
+                    &writer.id,
+                    writer
+                        .newest_state()
+                        .and_then(|state| state.cluster.as_ref()),
+                )
+            });
         let mirrored = self
             .mirrors(slot)
             .values()
@@ -92,32 +104,44 @@ impl<'a> Follower<'a> {
     /// Whether, for each replica of the writer `id`, an intact member has one that is as recent.
     fn is_redundant(&self, slot: Slot, id: &str, failed: &[&str]) -> bool {
         let mirrors = self.mirrors(slot);
-        let in_store = self
-            .view
-            .writer(id)
-            .and_then(|writer| writer.state.as_ref().ok());
+        let writer = self.view.writer(id);
         let in_copy = mirrors.get(id).map(|mirror| &mirror.state);
-        let states = in_store.into_iter().chain(in_copy);
+        let states = writer
+            .and_then(Writer::newest_state)
+            .into_iter()
+            .chain(in_copy);
         let Some(damaged) = states.max_by_key(|state| state.mark.last_batch) else {
             return false;
         };
+        let Some(cluster) = &damaged.cluster else {
+            return false;
+        };
+        let mut states = cluster_states(mirrors);
+        states.push(cluster);
+        let catalog = newest_catalog(&states).unwrap_or(cluster);
+        let exists =
+            |group: &u64| *group == GroupId::CATALOG.0 || catalog.groups.contains_key(group);
+        // A member that is uploading will soon have the rest, but a promotion cannot wait.
+        let can_wait = self.round == Round::Routine
+            && self.idle_time() < Duration::from_millis(UPLOAD_SKEW_MS_MAX);
         let has_replica = |other: &Mirror, group: &u64, position: &(u64, u64)| {
-            // A member that is uploading will soon have the rest, but a promotion cannot wait.
-            let is_close = self.round == Round::Routine
-                && other.state.time_ms + UPLOAD_SKEW_MS_MAX >= damaged.time_ms;
+            let time_ms = other.state.time_ms;
+            let is_close = can_wait && time_ms + UPLOAD_SKEW_MS_MAX >= damaged.time_ms;
+            let may_be_behind =
+                writer.is_some_and(|writer| writer.has_unknown_records_after(time_ms));
             let replica = other
                 .state
                 .cluster
                 .as_ref()
                 .and_then(|state| state.replicas.get(group));
-            !failed.contains(&&*other.id) && replica.is_some_and(|end| end >= position || is_close)
+            !failed.contains(&&*other.id)
+                && replica.is_some_and(|end| (end >= position && !may_be_behind) || is_close)
         };
-        damaged.cluster.as_ref().is_some_and(|cluster| {
-            cluster.replicas.iter().all(|(group, position)| {
-                mirrors
+        cluster.replicas.iter().all(|(group, position)| {
+            !exists(group)
+                || mirrors
                     .values()
                     .any(|other| has_replica(other, group, position))
-            })
         })
     }
 
@@ -156,7 +180,10 @@ impl<'a> Follower<'a> {
         }
         match self.replace_mirror(slot, &base, &mirror) {
             Err(error) if is_optional && is_damage(&error) => {
-                log::warn("the standby skips a damaged base", &[("why", &error.to_string())]);
+                log::warn(
+                    "the standby skips a damaged base",
+                    &[("why", &error.to_string())],
+                );
                 self.damaged_bases.insert(id.to_owned(), base);
                 Ok(())
             }
@@ -217,6 +244,14 @@ impl<'a> Follower<'a> {
     /// Downloads the new log objects. Fails if the log continues in a later generation, which the
     /// mirror cannot reach without a new base.
     fn follow_log(&self, mirror: &mut Mirror) -> Result<(), Error> {
+        // Writing to a missing file would create it again without its beginning.
+        if let Some(path) = mirror.incomplete_file(&self.standby.target.download_dir) {
+            return Err(Error::Unreadable(format!(
+                "the standby's file {} is missing or truncated: run `menzil ctl start_full_backup` \
+                 on the server, or start a standby in an empty directory",
+                path.display()
+            )));
+        }
         let from = LogPosition {
             generation: mirror.base.generation,
             number: mirror.next_log,

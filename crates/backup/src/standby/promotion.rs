@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::clock::system_ms;
-use menzil_journal::backup::Until;
 use serde::Deserialize;
 
 use super::Standby;
 use super::follower::Round;
 use super::stored::{StoredState, cluster_states, summarize};
-use crate::assembly::{PrepareFn, RestoreOutcome, StagedRestore};
+use crate::assembly::{PrepareFn, RestoreOutcome};
 use crate::error::Error;
 use crate::format::format_time;
 use crate::history::{Descent, Origin};
@@ -38,7 +37,7 @@ pub struct PromotionOptions {
     /// Whether the copy may be behind its backup.
     #[serde(rename = "allow_lag")]
     pub allows_lag: bool,
-    /// Whether the copy may lack virtual hosts.
+    /// Whether the copy may lack virtual hosts, or have damaged files.
     #[serde(rename = "partial")]
     pub allows_partial: bool,
     /// The ID of the copy's history, if the writes of all other histories are to be given up.
@@ -84,7 +83,7 @@ impl Standby {
         let descent = self.descent(&stored, options, failure.is_none());
         let installed = self
             .check_promotion(&stored, options, failure.as_deref())
-            .and_then(|()| self.install(&stored, descent, warnings, prepare));
+            .and_then(|()| self.install(&stored, options, descent, warnings, prepare));
         let mut restored = installed.inspect_err(|_| *self.progress.is_frozen.write() = false)?;
         self.stop();
         if system_ms() < restored.time_ms + RECENT_MS {
@@ -211,17 +210,23 @@ impl Standby {
     fn install(
         &self,
         stored: &StoredState,
-        descent: Descent,
+        options: &PromotionOptions,
+        mut descent: Descent,
         warnings: Vec<String>,
         prepare: PrepareFn<'_>,
     ) -> Result<RestoreOutcome, Error> {
         let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
         let plan = plan(&cluster_states(&stored.mirrors), None);
         let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::PointNotCovered);
-        let mut staged = StagedRestore::new(&self.target, mirror(plan.primary)?, Until::End)?;
+        let mut damage = Vec::new();
+        let mut staged = self.stage(mirror(plan.primary)?, options, &mut damage)?;
         for (at, groups) in &plan.imports {
-            staged.import_replicas(mirror(*at)?, Until::End, groups)?;
+            staged.import_replicas(self.stage(mirror(*at)?, options, &mut damage)?, groups)?;
         }
+        if !damage.is_empty() {
+            descent = descent.cut(staged.outcome.time_ms);
+        }
+        staged.outcome.warnings.extend(damage);
         for name in &plan.missing_vhosts {
             staged.outcome.warnings.push(format!(
                 "no member's backup has virtual host {name:?}, which starts empty"

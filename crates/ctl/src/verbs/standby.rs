@@ -30,7 +30,7 @@ pub(crate) enum Verb {
         /// Proceed if the standby may be behind its backup
         #[arg(long = "allow-lag")]
         allows_lag: bool,
-        /// Proceed if virtual hosts are missing; they start empty
+        /// Proceed if virtual hosts are missing or the copy is damaged
         #[arg(long)]
         partial: bool,
         /// Use the copy with this ID, and give up all other backups

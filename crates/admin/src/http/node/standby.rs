@@ -19,7 +19,7 @@ pub(crate) async fn show() -> Reply {
 /// A standby answers only on the socket in its data directory. It returns `restored_until` and
 /// `warnings` once its data is final, or 409 if it has no complete copy yet or could lose data.
 /// The body accepts such a loss with `"allow_lag": true` if the copy may be behind, with
-/// `"partial": true` if it lacks virtual hosts, and with the copy's ID in `from` if another backup
+/// `"partial": true` if it lacks virtual hosts or is damaged, and with the copy's ID in `from` if another backup
 /// has other writes.
 #[cfg_attr(
     test,
