@@ -4,6 +4,9 @@
 //! *bases*, which are full copies, and *log objects*, which hold the changes since a base. The data
 //! of a base is stored in *blocks*, which its *manifest* lists.
 
+pub(crate) mod marker;
+pub(crate) mod parts;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
@@ -19,10 +22,8 @@ use crate::data_disk::DataDisk;
 use crate::envelope::Envelope;
 use crate::error::Error;
 use crate::format::{Block, LogEntry, Manifest, VERSION};
-use crate::format_choice::Format;
 use crate::names::{self, BaseName, LogName, LogPosition};
-use crate::packing::{self, Effort, Layout};
-use crate::parts;
+use crate::packing::{self, Effort, Format, Layout};
 
 /// The largest object that is read. The manifest of a base of several terabytes fits.
 const OBJECT_BYTES_MAX: u64 = 256 << 20;
@@ -244,7 +245,7 @@ impl Archive {
     /// Lists the IDs of the writers in the store, except for those that are being removed.
     pub(crate) fn list_writer_ids(&self) -> Result<Vec<String>, Error> {
         let mut ids = self.reads.count(|| self.store.list_directories())?;
-        crate::removal::hide_removed(self, &mut ids)?;
+        marker::hide_removed(self, &mut ids)?;
         ids.retain(|writer_id| names::is_writer_id(writer_id));
         Ok(ids)
     }

@@ -6,9 +6,9 @@ use std::collections::VecDeque;
 use std::thread::JoinHandle;
 
 use crate::archive::Archive;
+use crate::archive::parts::upload_thread;
 use crate::error::Error;
 use crate::packing::Effort;
-use crate::parts::upload_thread;
 
 const UPLOADS_MAX: usize = 8;
 /// The next block is read only while the uploads hold no more than this, which is two full blocks.

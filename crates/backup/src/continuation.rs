@@ -11,37 +11,18 @@
 //!
 //! Invariant: a log is added only to a mirror that ends at the batch and checksum that it records.
 
-use menzil_journal::backup::{TailPosition, Until};
-use serde::{Deserialize, Serialize};
+use menzil_journal::backup::Until;
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::format::{LogEntry, Manifest, Piece, segment_name};
+use crate::format::{Continuation, LogEntry, Manifest, Piece, segment_name};
 use crate::history::History;
 use crate::mirror::{Download, Mirror};
-use crate::names::{BaseName, LogPosition};
+use crate::names::{BaseName, LOG_START};
 use crate::survey::{Logs, Writer, list_log_from};
 
-/// Only a writer's first generation can continue another writer.
-pub(crate) const LOG_START: LogPosition = LogPosition {
-    generation: 1,
-    number: 0,
-};
 /// The maximum number of predecessors whose logs one restore joins.
 const PREDECESSORS_MAX: usize = 64;
-
-/// The point of another writer's backup at which a log begins.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Continuation {
-    pub(crate) id: String,
-    /// The base that was restored, or `None` if that writer also continues another. No other base
-    /// can replace it, because its files may have numbers that the successor has used again.
-    pub(crate) base: Option<BaseName>,
-    /// The number of the first log object that was not restored.
-    pub(crate) next_log: u64,
-    #[serde(with = "crate::format::TailPositionFields")]
-    pub(crate) mark: TailPosition,
-}
 
 /// The objects of its predecessors that a writer without a base needs.
 pub(crate) struct Ancestry {

@@ -11,13 +11,16 @@
 //! log       := the bytes of its pieces │ JSON │ length of the JSON (4 bytes)
 //! ```
 
+pub(crate) mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use menzil_journal::backup::TailPosition;
 use serde::{Deserialize, Serialize};
 
-use crate::history::History;
+use crate::names::BaseName;
+use history::History;
 
 /// The maximum size of the file data in one object.
 pub(crate) const DATA_BYTES_MAX: usize = 8 << 20;
@@ -101,10 +104,23 @@ pub(crate) struct State {
     pub(crate) cluster: Option<ClusterState>,
     /// The point of another backup at which the log begins. It is omitted once there is a base.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) continues: Option<crate::continuation::Continuation>,
+    pub(crate) continues: Option<Continuation>,
     /// The descent of the backup. Release 0.3.0 and `menzil backup` record none.
     #[serde(default)]
     pub(crate) history: Option<History>,
+}
+
+/// The point of another writer's backup at which a log begins.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Continuation {
+    pub(crate) id: String,
+    /// The base that was restored, or `None` if that writer also continues another. No other base
+    /// can replace it, because its files may have numbers that the successor has used again.
+    pub(crate) base: Option<BaseName>,
+    /// The number of the first log object that was not restored.
+    pub(crate) next_log: u64,
+    #[serde(with = "TailPositionFields")]
+    pub(crate) mark: TailPosition,
 }
 
 /// The members and Raft groups of a cluster, as one member knows them.

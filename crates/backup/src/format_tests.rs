@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use crate::archive::parts::{ConnectionSpeed, PartedUpload};
 use crate::archive::{Archive, EXPANDED_BYTES_MAX};
 use crate::block_uploads::BlockUploads;
 use crate::error::Error;
-use crate::format_choice::Format;
 use crate::names::{BaseName, LogName, LogPosition, new_writer_id, part_key};
-use crate::packing::{self, Effort, Layout};
-use crate::parts::{ConnectionSpeed, PartedUpload};
+use crate::packing::{self, Effort, Format, Layout};
 
 const ID: &str = "00000000000000aa";
 const OTHER_ID: &str = "00000000000000bb";

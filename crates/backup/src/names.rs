@@ -42,6 +42,12 @@ pub(crate) struct LogName {
     pub(crate) run: u64,
 }
 
+/// Only a writer's first generation can continue another writer.
+pub(crate) const LOG_START: LogPosition = LogPosition {
+    generation: 1,
+    number: 0,
+};
+
 /// The position of an object in a writer's log. Positions sort in the order of the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LogPosition {

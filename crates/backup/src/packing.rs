@@ -6,7 +6,7 @@
 //! head    := size of all parts 4 │ number of parts 1 │ marker 16
 //! ```
 //! A *chunk* holds 64 KiB of the body. It is a DEFLATE stream if it is shorter than that data, and
-//! otherwise the data itself. A *head* stands for an object that is stored in [`crate::parts`].
+//! otherwise the data itself. A *head* stands for an object that is stored in [`crate::archive::parts`].
 //!
 //! Invariants:
 //! - No body of format 1 ends with the marker, which is a hash of the object's key. A block's key
@@ -40,6 +40,13 @@ pub(crate) enum Layout {
         sealed_bytes: u32,
         parts: u8,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Plain = 1,
+    /// The layout that this module describes.
+    Packed = 2,
 }
 
 /// Whether a body is compressed when it is packed.

@@ -118,7 +118,7 @@ impl Uploader<'_> {
     /// Runs the backup. Returns once the server is stopping and the store has everything or has
     /// refused it.
     pub fn run(&self) {
-        if DataDisk::shared_with(self.archive, self.node).is_some() {
+        if DataDisk::shared_with(self.archive.directory(), self.node).is_some() {
             menzil_base::log::warn(
                 "backup_url is on the file system of the data directory: it would be lost with that disk, and pauses when space is short",
                 &[],
@@ -223,7 +223,7 @@ impl Uploader<'_> {
     /// Returns the archive for jobs, whose retries end when the job is cancelled.
     fn job_archive(&self, is_cancelled: Arc<AtomicBool>) -> Archive {
         let mut archive = self.archive.clone();
-        archive.data_disk = DataDisk::shared_with(self.archive, self.node);
+        archive.data_disk = DataDisk::shared_with(self.archive.directory(), self.node);
         archive
             .with_logged_retries()
             .with_cancel(move || is_cancelled.load(Ordering::Relaxed))

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use menzil_journal::backup::Until;
 
 use super::Restore;
+use super::Selection;
 use crate::error::Error;
 use crate::names::{BaseName, LogName, LogPosition, block_key};
 use crate::parallel;
-use crate::selection::Selection;
 use crate::survey::{Writer, list_log_from};
 
 const THREADS: usize = 4;

@@ -20,11 +20,10 @@ use super::log::LogUploader;
 use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
 use super::{Tail, Uploader};
-use crate::continuation::LOG_START;
 use crate::error::Error;
 use crate::format::State;
 use crate::identity::Identity;
-use crate::names::{BaseName, LogName, LogPosition};
+use crate::names::{BaseName, LOG_START, LogName, LogPosition};
 use crate::survey::{Logs, without_forks};
 
 /// A backup's newest objects.

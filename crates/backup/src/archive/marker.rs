@@ -10,21 +10,20 @@ use serde::{Deserialize, Serialize};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::names::{BaseName, LogPosition, is_writer_id};
-use crate::survey::Writer;
 
 const DIRECTORY: &str = "removals";
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Marker {
-    pub(super) writers: BTreeMap<String, End>,
+pub(crate) struct Marker {
+    pub(crate) writers: BTreeMap<String, End>,
 }
 
 /// A writer's last base, and the position after its last log object.
 #[derive(Serialize, Deserialize)]
-pub(super) struct End {
-    base: Option<BaseName>,
-    generation: u64,
-    next_log: u64,
+pub(crate) struct End {
+    pub(crate) base: Option<BaseName>,
+    pub(crate) generation: u64,
+    pub(crate) next_log: u64,
 }
 
 /// Takes the writers that are being removed out of the list of a store's directories.
@@ -39,26 +38,12 @@ pub(crate) fn hide_removed(archive: &Archive, directories: &mut Vec<String>) -> 
 }
 
 impl Marker {
-    pub(super) fn of_writers(writers: &[Writer]) -> Self {
-        let entry = |writer: &Writer| {
-            let end = End {
-                base: writer.bases.last().copied(),
-                generation: writer.log_end().generation,
-                next_log: writer.log_end().number,
-            };
-            (writer.id.clone(), end)
-        };
-        Self {
-            writers: writers.iter().map(entry).collect(),
-        }
-    }
-
-    pub(super) fn key(id: &str) -> String {
+    pub(crate) fn key(id: &str) -> String {
         format!("{DIRECTORY}/{id}")
     }
 
     /// Reads the markers that are in effect, by the ID of their history.
-    pub(super) fn read_all(archive: &Archive) -> Result<BTreeMap<String, Self>, Error> {
+    pub(crate) fn read_all(archive: &Archive) -> Result<BTreeMap<String, Self>, Error> {
         let mut markers = BTreeMap::new();
         for id in archive.list_names(DIRECTORY)? {
             let mut body = Vec::new();
@@ -76,7 +61,7 @@ impl Marker {
         Ok(markers)
     }
 
-    pub(super) fn has_later_objects(&self, archive: &Archive) -> Result<bool, Error> {
+    pub(crate) fn has_later_objects(&self, archive: &Archive) -> Result<bool, Error> {
         for (id, end) in &self.writers {
             let next = LogPosition {
                 generation: end.generation,

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::format_choice::Format;
 use crate::names::part_key;
 use crate::packing;
+use crate::packing::Format;
 
 const PARTS_MAX: u8 = 8;
 /// An object has at most one part for each MiB or fraction of one, because requests are billed.
