@@ -365,7 +365,7 @@ def test_restore_if_empty_tells_an_unfinished_first_base_from_a_lost_one(site, b
     lose(node)
     proxy.inject(None)
     node.start()
-    assert read(node) == [b"1", body] and "has no base yet" in node.log_tail(50)
+    assert read(node) == [b"1", body] and "so its log is added to backup" in node.log_tail(50)
     uploaded(node)
     save(node, b"2")
     writer = status(node)["id"]
