@@ -444,6 +444,7 @@ impl<D: Disk> Engine<D> {
             has_disk_space: self.context.nodes.resources.has_disk_space,
             has_memory_alarm: self.context.nodes.resources.has_memory_alarm,
             is_draining: self.context.nodes.is_draining,
+            has_lost_receiver: !self.context.nodes.is_alive(to),
             lost_nodes: self.context.nodes.lost_count(self.context.nodes.local_id),
         };
         self.send(to, Body::Ping(ping));
@@ -461,8 +462,8 @@ impl<D: Disk> Engine<D> {
             self.local_claims = current.cloned().collect();
             self.has_view_changed = true;
         }
-        let nodes = &self.context.nodes;
-        let others: Vec<NodeId> = nodes.others().filter(|id| nodes.is_alive(*id)).collect();
+        // A lost node may still receive pings, and would then rely on its last claims for ever.
+        let others: Vec<NodeId> = self.context.nodes.others().collect();
         for node in others {
             self.send(node, Body::Claims(claims.clone()));
         }

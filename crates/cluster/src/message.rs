@@ -45,6 +45,8 @@ pub(crate) struct Ping {
     pub(crate) is_draining: bool,
     /// Release 0.2 ignores this flag, and never sets it.
     pub(crate) has_memory_alarm: bool,
+    /// Whether the sender does not hear the receiver, whose link to it works in one direction only.
+    pub(crate) has_lost_receiver: bool,
     /// How many nodes the sender cannot reach, up to [`LOST_NODES_MAX`].
     pub(crate) lost_nodes: u8,
 }
@@ -70,9 +72,10 @@ const NO_REPLICA: u8 = 34;
 const HAS_DISK_SPACE: u8 = 1;
 const IS_DRAINING: u8 = 2;
 const HAS_MEMORY_ALARM: u8 = 4;
+const HAS_LOST_RECEIVER: u8 = 8;
 /// The remaining bits hold `LOST_NODES_MAX - lost_nodes`. Releases up to 0.3 ignore them and send
 /// zeros, so their nodes never seem better connected than another.
-const LOST_NODES_SHIFT: u8 = 3;
+const LOST_NODES_SHIFT: u8 = 4;
 pub(crate) const LOST_NODES_MAX: u8 = u8::MAX >> LOST_NODES_SHIFT;
 
 // The flags of a Raft message.
@@ -93,6 +96,7 @@ impl Message {
                 let flags = flag_if(ping.has_disk_space, HAS_DISK_SPACE)
                     | flag_if(ping.is_draining, IS_DRAINING)
                     | flag_if(ping.has_memory_alarm, HAS_MEMORY_ALARM)
+                    | flag_if(ping.has_lost_receiver, HAS_LOST_RECEIVER)
                     | (LOST_NODES_MAX.saturating_sub(ping.lost_nodes) << LOST_NODES_SHIFT);
                 out.put(&[PING, flags]);
                 out.put_varint(ping.time_ms);
@@ -135,6 +139,7 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
                 has_disk_space: flags & HAS_DISK_SPACE != 0,
                 is_draining: flags & IS_DRAINING != 0,
                 has_memory_alarm: flags & HAS_MEMORY_ALARM != 0,
+                has_lost_receiver: flags & HAS_LOST_RECEIVER != 0,
                 lost_nodes: LOST_NODES_MAX - (flags >> LOST_NODES_SHIFT),
             })
         }

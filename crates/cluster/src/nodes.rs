@@ -33,6 +33,11 @@ impl Peer {
     fn is_alive(&self) -> bool {
         self.silent_ticks.is_some()
     }
+
+    /// Whether messages pass in both directions.
+    fn is_reachable(&self) -> bool {
+        self.is_alive() && self.ping.is_none_or(|(ping, _)| !ping.has_lost_receiver)
+    }
 }
 
 impl Nodes {
@@ -100,7 +105,11 @@ impl Nodes {
                 .ping(node)
                 .map_or(LOST_NODES_MAX, |ping| ping.lost_nodes);
         }
-        let lost = self.others.values().filter(|peer| !peer.is_alive()).count();
+        let lost = self
+            .others
+            .values()
+            .filter(|peer| !peer.is_reachable())
+            .count();
         u8::try_from(lost).unwrap_or(u8::MAX).min(LOST_NODES_MAX)
     }
 
@@ -121,6 +130,7 @@ impl Nodes {
             return true;
         };
         previous.time_ms = ping.time_ms;
+        previous.has_lost_receiver = ping.has_lost_receiver;
         previous.lost_nodes = ping.lost_nodes;
         previous != ping
     }

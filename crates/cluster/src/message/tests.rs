@@ -53,6 +53,7 @@ fn samples() -> Vec<Message> {
         has_disk_space: false,
         is_draining: true,
         has_memory_alarm: true,
+        has_lost_receiver: true,
         lost_nodes: 2,
     };
     let others = [

@@ -55,6 +55,11 @@ def route(verb, some, others):
 cut, heal = functools.partial(route, "add"), functools.partial(route, "delete")
 
 
+def block(source, destination):
+    """Acts as a one-sided firewall: the destination's own connections to the source keep working."""
+    network.ip(f"rule add from {source.host} to {destination.host} ipproto 6 dport {network.CLUSTER_PORT} blackhole")
+
+
 def readiness(node):
     return Api(*node.address("http"), None).request("GET", "health/checks/ready-to-serve-clients").status
 
@@ -143,6 +148,29 @@ def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
     time.sleep(12)  # A node without the catalog would close its virtual hosts in this time.
     conn.channel(1)
     assert serves(leader, "a") and serves(first, "/")
+
+
+@in_namespaces(3)
+def test_the_catalog_leaves_a_node_that_another_cannot_hear(cluster):
+    cluster.wait_until_replicated()
+    first = cluster.leader(None)
+    second, third = set(cluster) - {first}
+    block(first, second)
+    until(lambda: group(third.status(), None)["leader"] == third.name, "the catalog to move")
+
+
+@in_namespaces(3)
+def test_a_deleted_user_stops_on_a_node_that_only_receives(cluster):
+    leader = cluster.leader(None)
+    follower, third = set(cluster) - {leader}
+    leader.api().put("users/ada", {"password": "secret", "tags": "administrator"})
+    ada = follower.api().as_user("ada", "secret")
+    until(lambda: ada.request("GET", "users").status == 200, "the user")
+    block(follower, leader)
+    block(follower, third)
+    time.sleep(3)  # The leader stops sending entries to the follower.
+    until(lambda: leader.api().request("DELETE", "users/ada").status in (204, 404), "the deletion")
+    until(lambda: ada.request("GET", "users").status in (401, 503), "the refusal")
 
 
 if __name__ == "__main__":
