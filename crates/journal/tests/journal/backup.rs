@@ -138,7 +138,7 @@ fn the_records_of_an_extent_are_found_however_it_is_divided() {
         let mut found = Vec::new();
         for (start, part) in extent.range.clone().step_by(size).zip(bytes.chunks(size)) {
             splitter.split(start, part, &mut |record| {
-                found.push(record.payload.unwrap().to_vec())
+                found.push(record.payload.unwrap().to_vec());
             });
         }
         assert!(
