@@ -124,7 +124,7 @@ impl Archive {
         match self.format() {
             Format::Plain => {}
             Format::Packed if body.len() > EXPANDED_BYTES_MAX => {
-                packing::pack(key, body, Effort::Store)
+                packing::pack(key, body, Effort::Store);
             }
             Format::Packed => packing::pack(key, body, effort),
         }

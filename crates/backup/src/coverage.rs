@@ -46,7 +46,7 @@ impl Coverage {
                 match check_base(archive, id, base, &blocks) {
                     Ok(()) => coverage.add(id, base, &logs, end.unwrap_or_default()),
                     Err(error @ Error::Damaged { .. }) => {
-                        coverage.damage.extend([error.to_string()])
+                        coverage.damage.extend([error.to_string()]);
                     }
                     Err(error) => return Err(error),
                 }

@@ -188,7 +188,7 @@ fn only_the_setting_changes_the_format_of_a_store() {
     let write = |setting, key: String| {
         site.open(setting, ID)
             .put(&key, &mut b"{}".to_vec())
-            .unwrap()
+            .unwrap();
     };
     let base = BaseName {
         number: 1,

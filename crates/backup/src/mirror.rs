@@ -477,7 +477,8 @@ impl Download<'_> {
 pub(crate) fn directories_of(root: &Path, id: &str) -> io::Result<Vec<PathBuf>> {
     let base_number = |name: &str| {
         let (number, time_ms) = name.strip_prefix(id)?.strip_prefix('-')?.split_once('-')?;
-        time_ms.parse::<u64>().and(number.parse::<u64>()).ok()
+        time_ms.parse::<u64>().ok()?;
+        number.parse::<u64>().ok()
     };
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(root)? {

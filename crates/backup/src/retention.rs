@@ -88,7 +88,8 @@ pub(crate) fn delete_before(
     // The last log object before the base stays, because it may be the end of the log, from which
     // the upload resumes after a restart.
     let end = oldest_retained.log_start().saturating_previous();
-    deleted_blocks.and(delete_log_before(archive, id, end))
+    let deleted_log = delete_log_before(archive, id, end);
+    deleted_blocks.and(deleted_log)
 }
 
 /// Reads the manifest of `base`, and adds the blocks of any other base with the same number. An

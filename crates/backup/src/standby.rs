@@ -142,7 +142,8 @@ impl Standby {
     pub fn status(&self) -> StandbyStatus {
         let retried = self.archive.retried_error();
         let shared = self.shared.lock();
-        let error = self.describe_problems(&shared.stored, retried.or(shared.failure.clone()));
+        let error =
+            self.describe_problems(&shared.stored, retried.or_else(|| shared.failure.clone()));
         StandbyStatus {
             url: self.archive.to_string(),
             backup: shared.stored.source.clone(),

@@ -153,7 +153,7 @@ impl<'a> Follower<'a> {
             Decision::Follow(next)
                 if self.is_only_copy && !next.contains(&summarize(&self.stored.mirrors)) =>
             {
-                self.only_copy_obstacle(&next.id)
+                Self::only_copy_obstacle(&next.id)
             }
             Decision::Follow(next) => {
                 self.set_obstacle(format!(
@@ -194,7 +194,7 @@ impl<'a> Follower<'a> {
         format!("restart the standby with `--set standby_from={id}`, and later run {promote}")
     }
 
-    fn only_copy_obstacle(&self, next: &str) -> String {
+    fn only_copy_obstacle(next: &str) -> String {
         format!(
             "the standby does not move to backup {next}, because its copy has writes that the \
              store cannot restore. To use that backup, start a standby in an empty directory with \
@@ -247,7 +247,7 @@ impl<'a> Follower<'a> {
             self.check_incoming()?;
             if !self.can_discard_copy()? {
                 self.is_only_copy = true;
-                return self.set_obstacle(self.only_copy_obstacle(&next.id));
+                return self.set_obstacle(Self::only_copy_obstacle(&next.id));
             }
         }
         self.save(|stored| {

@@ -57,7 +57,7 @@ impl StoredState {
             });
         }
         stored.chosen_with = from.map(str::to_owned);
-        stored.up_to_date_ms = stored.up_to_date_ms.or(stored.time_ms());
+        stored.up_to_date_ms = stored.up_to_date_ms.or_else(|| stored.time_ms());
         stored
     }
 

@@ -72,7 +72,7 @@ impl WriteCounter {
                 Change::Internal => {}
                 Change::Messages(count) => writes.add(count, record.batch, time_ms),
                 Change::Definition if !is_founding || writes.count > 0 => {
-                    writes.add(1, record.batch, time_ms)
+                    writes.add(1, record.batch, time_ms);
                 }
                 Change::Definition | Change::Minor => writes.minor_batch = record.batch,
             }

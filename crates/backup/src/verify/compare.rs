@@ -179,7 +179,7 @@ impl Connection<'_> {
                 match manifest {
                     Ok(manifest) => inventory.add_blocks(self.archive, name.number, &manifest),
                     Err(error) => {
-                        inventory.record_damaged(Object::Manifest(name), error.to_string())
+                        inventory.record_damaged(Object::Manifest(name), error.to_string());
                     }
                 }
             })?;

@@ -102,7 +102,7 @@ impl Reader {
             match result {
                 Ok(()) => {}
                 Err(error) if is_damage(&error) => {
-                    inventory.record_damaged(object, error.to_string())
+                    inventory.record_damaged(object, error.to_string());
                 }
                 Err(error) => {
                     // A newer base may not need the object.
