@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from support.backups import Directory, bucket, directory, lose, object_store, proxy, site, uploaded  # noqa: F401
+from support.backups import Directory, bucket, directory, lose, object_store, proxy, site, status, uploaded  # noqa: F401
 from support.bucket_cases import send
 from support.polling import until
 from support.replicated_documents import ask
@@ -75,7 +75,7 @@ def contents(node):
 
 def assert_equal(node, expected):
     found = contents(node)
-    assert found.keys() == expected.keys()
+    assert set(found) == set(expected)
     for key, value in expected.items():
         assert found[key] == value, key
 
@@ -259,6 +259,7 @@ def test_changes_and_restarts_during_an_outage_of_the_store(site, bucket, proxy,
     node = site.start(bucket, data=node.data, **large)
     changes.publish(node)
     uploaded(node)
+    backup_id = status(node)["id"]
     standby = site.standby().follow(bucket.url)
 
     proxy.inject("busy", "PUT")
@@ -273,6 +274,7 @@ def test_changes_and_restarts_during_an_outage_of_the_store(site, bucket, proxy,
     expected = changes.settle(node)
     proxy.inject(None)
     uploaded(node)
+    assert status(node)["id"] == backup_id, "a restart began a separate backup, which lacks the log of the outage"
     standby.catch_up()
     lose(node)
 
