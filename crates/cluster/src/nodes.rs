@@ -10,6 +10,10 @@ use crate::engine::Resources;
 use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::message::{LOST_NODES_MAX, Ping};
 
+/// For how long a reported index counts. Nodes repeat their claims every second, but releases up
+/// to 0.3 send only pings to a node that they do not hear.
+const CLAIMED_INDEX_TICKS_MAX: usize = 60;
+
 pub(crate) struct Nodes {
     pub(crate) local_id: NodeId,
     pub(crate) resources: Resources,
@@ -27,6 +31,8 @@ struct Peer {
     ping: Option<(Ping, u64)>,
     /// The groups that the peer leads, each with the Raft index that it has applied.
     claims: BTreeMap<GroupId, (Claim, u64)>,
+    /// Ticks since those claims arrived.
+    claims_age_ticks: usize,
 }
 
 impl Peer {
@@ -148,6 +154,7 @@ impl Nodes {
     pub(crate) fn tick(&mut self, silent_ticks_max: usize) -> Vec<NodeId> {
         let mut silent = Vec::new();
         for (id, peer) in &mut self.others {
+            peer.claims_age_ticks = peer.claims_age_ticks.saturating_add(1);
             if let Some(silent_ticks) = &mut peer.silent_ticks {
                 *silent_ticks += 1;
                 if *silent_ticks > silent_ticks_max {
@@ -182,7 +189,9 @@ impl Nodes {
 
     /// Replaces a node's claims. Returns whether they differ in more than their indexes.
     pub(crate) fn set_claims(&mut self, node: NodeId, claims: Vec<(Claim, u64)>) -> bool {
-        let known = &mut self.others.entry(node).or_default().claims;
+        let peer = self.others.entry(node).or_default();
+        peer.claims_age_ticks = 0;
+        let known = &mut peer.claims;
         let is_same = known
             .values()
             .map(|(claim, _)| claim)
@@ -207,10 +216,11 @@ impl Nodes {
         Some(claim.term)
     }
 
-    /// The highest Raft index that a live leader of the group has reported.
+    /// The highest Raft index that a live leader of the group has recently reported.
     pub(crate) fn claimed_index(&self, group: GroupId) -> Option<u64> {
         self.others
             .values()
+            .filter(|peer| peer.claims_age_ticks <= CLAIMED_INDEX_TICKS_MAX)
             .filter_map(|peer| peer.claims.get(&group))
             .map(|(_, index)| *index)
             .max()

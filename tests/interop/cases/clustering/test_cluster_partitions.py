@@ -173,5 +173,20 @@ def test_a_deleted_user_stops_on_a_node_that_only_receives(cluster):
     until(lambda: ada.request("GET", "users").status in (401, 503), "the refusal")
 
 
+@in_namespaces(3)
+def test_a_node_that_resumes_does_not_trust_its_old_users(cluster):
+    leader = cluster.leader(None)
+    follower, third = set(cluster) - {leader}
+    leader.api().put("users/ada", {"password": "secret", "tags": "administrator"})
+    ada = follower.api().as_user("ada", "secret")
+    until(lambda: ada.request("GET", "users").status == 200, "the user")
+    follower.pause()
+    cut([follower], [leader, third])
+    until(lambda: leader.api().request("DELETE", "users/ada").status in (204, 404), "the deletion")
+    time.sleep(11)  # Old permissions apply for 10 seconds.
+    follower.resume()
+    assert [ada.request("GET", "users").status for _ in range(2)] == [503, 503]
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]]()

@@ -36,6 +36,8 @@ const FRAME_BYTES: usize = 1 << 20;
 const INLINE_RESERVE_BYTES: u64 = 2 << 20;
 /// The interval at which the node records that its catalog is current.
 const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
+/// A tick that is this late, and later than the node timeout, shows that the process was paused.
+const PAUSE_MIN: Duration = Duration::from_secs(3);
 
 /// Channels to the worker threads. The threads run until these senders are dropped, so the result
 /// of a send can be ignored.
@@ -55,12 +57,19 @@ impl Drop for Workers {
 pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
     let mut tick_at = Instant::now();
     while let Some(step) = cluster.inbox.begin_step(tick_at) {
+        // This time is read first, so that a later pause cannot make the catalog seem newer.
+        let uptime_ms = node.clock.uptime_ms();
         let now = Instant::now();
         let is_tick_due = now >= tick_at;
         if is_tick_due {
+            distrust_catalog_after_pause(node, cluster, now - tick_at);
             tick_at = now + TICK;
         }
-        run_step(node, cluster, &workers, step, cluster.engine(), is_tick_due);
+        let is_catalog_current =
+            run_step(node, cluster, &workers, step, cluster.engine(), is_tick_due);
+        if is_catalog_current {
+            record_current_catalog(cluster, &workers, uptime_ms);
+        }
     }
     // The node is stopping. End all leaderships, and release what waits for them.
     cluster.engine().resign();
@@ -98,6 +107,7 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
     });
 }
 
+/// Runs one step of the engine, and returns whether the engine takes the catalog to be current.
 fn run_step(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -105,7 +115,7 @@ fn run_step(
     step: StepGuard<'_>,
     mut engine: MutexGuard<'_, Engine<OsDisk>>,
     is_tick_due: bool,
-) {
+) -> bool {
     let alarms = &node.alarms;
     let now_ms = node.clock.now_ms();
     engine.set_alarms(alarms.has_disk_space(), alarms.is_raised(Alarm::Memory));
@@ -128,9 +138,6 @@ fn run_step(
 
     crate::resources::monitor::set_majority_disk_low(node, is_majority_disk_low);
     let committed = dispatch(node, cluster, events, workers);
-    if is_catalog_current {
-        record_current_catalog(node, cluster, workers);
-    }
     if has_more {
         cluster.inbox.wake();
     }
@@ -138,6 +145,7 @@ fn run_step(
     // can run an inline step only if the engine is idle.
     drop(step);
     release::release_committed(node, &committed, &workers.commits);
+    is_catalog_current
 }
 
 fn resources(node: &Node) -> Resources {
@@ -161,11 +169,22 @@ fn resources(node: &Node) -> Resources {
     }
 }
 
+/// The engine counts no time during a pause, and then receives old messages. Its view of the
+/// catalog is reliable again once it has had the time to lose a silent leader, or its own majority.
+fn distrust_catalog_after_pause(node: &Node, cluster: &Cluster, tick_delay: Duration) {
+    let timeout_ms = node.settings.cluster_node_timeout_ms;
+    if tick_delay > PAUSE_MIN.max(Duration::from_millis(timeout_ms)) {
+        let until_ms = node.clock.uptime_ms() + timeout_ms + CATALOG_CHECK_INTERVAL_MS;
+        cluster
+            .next_catalog_check_ms
+            .store(until_ms, Ordering::Relaxed);
+    }
+}
+
 /// Records that the catalog is current. The leadership thread stores the time, so that it first
 /// applies the changes of the catalog that are already in its queue.
-fn record_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
+fn record_current_catalog(cluster: &Cluster, workers: &Workers, now_ms: u64) {
     let next_check_ms = &cluster.next_catalog_check_ms;
-    let now_ms = node.clock.uptime_ms();
     if now_ms >= next_check_ms.load(Ordering::Relaxed) {
         next_check_ms.store(now_ms + CATALOG_CHECK_INTERVAL_MS, Ordering::Relaxed);
         let _ = workers
