@@ -108,6 +108,15 @@ impl<'a> Removal<'a> {
         if own.iter().any(is_recent) {
             return Err(RemovalError::StillWritten { idle_seconds });
         }
+        // With an outdated key, the replaced backup would pass for the successor.
+        let may_be_current = |writer: &Writer| {
+            writer.has_other_key_or_format() && writer.time_ms > removal.successor.time_ms
+        };
+        if own.iter().any(may_be_current) {
+            return Err(RemovalError::UnreadableAndNewer {
+                successor: removal.successor.id,
+            });
+        }
         // The log of a backup without a base can be restored only on top of its predecessor.
         let needs_history = |next: &Summary| {
             next.descends_from(id)
@@ -240,8 +249,8 @@ fn default_of(histories: &[Summary]) -> Option<&Summary> {
     }
 }
 
-/// Returns the history that a restore takes once `id` is gone. Among rivals, it prefers one that has
-/// the writes of `id`.
+/// Returns the history that a restore takes once `id` is gone. Among rivals, it prefers a readable
+/// one that has the writes of `id`.
 fn choose_successor(id: &str, histories: &[Summary]) -> Result<Summary, RemovalError> {
     let (own, rest): (Vec<_>, Vec<_>) = histories
         .iter()
@@ -258,9 +267,12 @@ fn choose_successor(id: &str, histories: &[Summary]) -> Result<Summary, RemovalE
     let successor = match choose(&rest) {
         Choice::Nothing => None,
         Choice::One(default) => Some(default),
-        Choice::Conflict(rivals) => rivals
-            .into_iter()
-            .max_by_key(|rival| own.iter().all(|own| rival.contains(own))),
+        Choice::Conflict(rivals) => rivals.into_iter().max_by_key(|rival| {
+            (
+                rival.error.is_none(),
+                own.iter().all(|own| rival.contains(own)),
+            )
+        }),
     };
     successor.cloned().ok_or(RemovalError::Default)
 }

@@ -112,6 +112,7 @@ impl Standby {
             )));
         }
         stored.url = archive.to_string();
+        stored.is_encrypted |= archive.envelope.is_encrypted();
 
         let shared = Shared {
             initial_lag: Some(stored.lag()),

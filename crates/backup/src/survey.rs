@@ -271,6 +271,11 @@ impl Writer {
         }
     }
 
+    /// Whether the writer has a base that cannot be read, although it is not known to be damaged.
+    pub(crate) fn has_other_key_or_format(&self) -> bool {
+        !self.bases.is_empty() && matches!(self.state, Err(Error::Unreadable(_)))
+    }
+
     /// Returns the run that wrote the newest log object, or else the newest base.
     pub(crate) fn last_run(&self) -> Option<u64> {
         let base_run = self.bases.last().map(|base| base.run);

@@ -112,13 +112,10 @@ pub(crate) fn describe_conflict(
         "no backup is known to have all that clients wrote, so you must choose one:".to_owned(),
     ];
     for history in histories {
-        let others = histories
-            .iter()
-            .filter(|other| other.id != history.id && other.error.is_none());
-        let unique = match others.map(|other| history.count_beyond(other)).min() {
-            None | Some(0) => String::new(),
-            Some(count) => format!("; each other choice lacks at least {count}"),
-        };
+        let unique = history
+            .describe_unique_writes(histories)
+            .map(|text| format!("; {text}"))
+            .unwrap_or_default();
         lines.push(format!("  {}{unique}", history.describe()));
         lines.extend(
             history

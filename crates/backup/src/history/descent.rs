@@ -36,7 +36,7 @@ pub(crate) struct HistoryFile {
     pub(crate) runs: Vec<u64>,
     /// The batches that each of the last starts has written, oldest first.
     pub(crate) starts: Vec<Range<u64>>,
-    /// When the server last found that its history had replaced all others, or 0.
+    /// The time up to which the server or its restore found all other histories replaced, or 0.
     pub(crate) unrivalled_ms: u64,
     /// The history, with the position up to which the journal was examined.
     pub(crate) state: State,
@@ -145,9 +145,9 @@ impl Descent {
         }
     }
 
-    /// Writes the history into a directory that was restored from `archive`.
-    pub(crate) fn write(self, directory: &Path, archive: &Archive) -> Result<(), Error> {
-        let file = HistoryFile {
+    /// Returns the file for a directory that was restored from `archive`.
+    pub(crate) fn into_file(self, archive: &Archive) -> HistoryFile {
+        HistoryFile {
             url: archive.to_string(),
             is_encrypted: archive.envelope.is_encrypted(),
             is_unused: true,
@@ -156,8 +156,7 @@ impl Descent {
                 ..State::default()
             },
             ..HistoryFile::default()
-        };
-        file.store(directory)
+        }
     }
 }
 

@@ -184,6 +184,11 @@ impl Summary {
             .any(|(id, _)| self.account(id).writes.is_some())
     }
 
+    /// Whether the writes of this history, which has no base, count against the choice of `head`.
+    pub(crate) fn competes_with(&self, head: &Self) -> bool {
+        self.id != head.id && (self.succeeds(head) || self.is_related_to(head) || !head.has_data())
+    }
+
     /// Whether this history accounts for every write of `other`.
     pub(crate) fn replaces(&self, other: &Self) -> bool {
         self.accounts_for(other, 0)
@@ -251,7 +256,7 @@ impl Summary {
 
     /// Whether this continuous backup makes the single backup `single` unnecessary, because it has
     /// reached its position or has later writes. A start alone does not make it later.
-    pub(super) fn outlasts(&self, single: &Self) -> bool {
+    pub(crate) fn outlasts(&self, single: &Self) -> bool {
         if self.error.is_some() || self.is_single {
             return false;
         }
@@ -338,8 +343,30 @@ impl Summary {
         }
     }
 
+    /// Describes the counted writes that each of the other `choices` is known to lack.
+    pub(super) fn describe_unique_writes(&self, choices: &[&Self]) -> Option<String> {
+        let count = choices
+            .iter()
+            .filter(|other| other.id != self.id)
+            .map(|other| self.count_beyond(other))
+            .min()
+            .filter(|count| *count > 0)?;
+        let writes = if self.own_writes().any(|writes| writes.count >= count) {
+            "its writes"
+        } else {
+            "the writes that it inherited from earlier backups"
+        };
+        Some(format!(
+            "each other choice lacks at least {count} of {writes}"
+        ))
+    }
+
     /// The number of counted writes that `other` lacks, as a lower bound.
-    pub(super) fn count_beyond(&self, other: &Self) -> u64 {
+    fn count_beyond(&self, other: &Self) -> u64 {
+        // These do not record whose writes they contain.
+        if other.is_single || other.error.is_some() {
+            return 0;
+        }
         let lacking = |(id, writes): (&String, Writes)| {
             let shared = other.account(id).writes.unwrap_or_default();
             writes.count.saturating_sub(shared.count)

@@ -18,6 +18,10 @@ pub enum RemovalError {
     ChangesDefault,
     /// The history may have writes that no other has. The field describes it.
     UniqueWrites(String),
+    /// The history has another key or format, and ends after the one that would remain.
+    UnreadableAndNewer {
+        successor: String,
+    },
     StillWritten {
         idle_seconds: u64,
     },
@@ -43,6 +47,12 @@ impl fmt::Display for RemovalError {
             Self::UniqueWrites(description) => {
                 write!(f, "it may have writes that no other backup has.\n{description}")
             }
+            Self::UnreadableAndNewer { successor } => write!(
+                f,
+                "it cannot be read and is newer than backup {successor}, so it may be the current \
+                 backup. Use the key file and the release of the current server. If that server \
+                 writes backup {successor}, run `menzil ctl start_full_backup` on it and try again"
+            ),
             Self::StillWritten { idle_seconds } => write!(
                 f,
                 "a server is still writing to it. Stop that server, and try again after \

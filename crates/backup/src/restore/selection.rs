@@ -1,5 +1,6 @@
 //! Selects the backup that a restore uses, and records that choice in the restored directory.
 
+use menzil_base::clock::system_ms;
 use menzil_journal::backup::Until;
 
 use crate::assembly::StagedRestore;
@@ -23,6 +24,8 @@ pub struct Selection {
     pub(crate) unfinished: Vec<Writer>,
     /// The histories that the user's options have decided against.
     given_up: Vec<Summary>,
+    /// The end of the last replaced backup that the descent does not record, or 0.
+    unrivalled_ms: u64,
 }
 
 impl Selection {
@@ -78,6 +81,7 @@ impl Restore<'_> {
         writers.retain(|writer| writer.source_id() == chosen.id);
         let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
         Ok(Some(Selection {
+            unrivalled_ms: last_unrecorded_end_ms(head, &all, &unfinished),
             writers,
             named_index,
             unfinished,
@@ -107,9 +111,9 @@ impl Restore<'_> {
         if self.until != Until::End || self.allows_partial || is_one_member {
             descent = descent.cut(staged.outcome.time_ms);
         }
-        descent
-            .give_up(&selection.given_up)
-            .write(&staged.directory, self.archive)
+        let mut history = descent.give_up(&selection.given_up).into_file(self.archive);
+        history.unrivalled_ms = selection.unrivalled_ms;
+        history.store(&staged.directory)
     }
 
     fn find_named<'h>(
@@ -165,12 +169,7 @@ impl Restore<'_> {
             );
             match head {
                 Some(head) if head.outranks(&history) => continue,
-                Some(head)
-                    if head.id != history.id
-                        && (history.succeeds(head)
-                            || history.is_related_to(head)
-                            || !head.has_data()) =>
-                {
+                Some(head) if history.competes_with(head) => {
                     let is_after_head = self.until == Until::End
                         || restore_point_ms(self.until) > Some(head.time_ms.next_multiple_of(1000));
                     if !is_named && !self.allows_partial && is_after_head {
@@ -257,4 +256,17 @@ impl Restore<'_> {
         }
         history
     }
+}
+
+/// Returns the end of the last backup that lost to `head` without being its ancestor, or 0. A time
+/// in the future is left out, because it would also cover writes after the restore.
+fn last_unrecorded_end_ms(head: &Summary, all: &[Summary], unfinished: &[Writer]) -> u64 {
+    let unfinished = Summary::of_unfinished(unfinished);
+    all.iter()
+        .chain(unfinished.iter().filter(|other| head.outranks(other)))
+        .filter(|other| other.error.is_none() && !head.succeeds(other))
+        .map(|other| other.time_ms)
+        .filter(|time_ms| *time_ms <= system_ms())
+        .max()
+        .unwrap_or(0)
 }

@@ -95,3 +95,42 @@ pub(super) fn decide<'a>(
         Some(_) | None => Decision::Follow(chosen),
     }
 }
+
+/// Describes a backup that a standby cannot follow, and that may have writes that `own` lacks.
+/// With `standby_from`, only the successors of `own` count.
+pub(super) fn describe_missing_writes(
+    own: &Summary,
+    histories: &[Summary],
+    unfinished: &[Summary],
+    named: Option<&str>,
+) -> Option<String> {
+    let is_ahead = |other: &&Summary| {
+        other.competes_with(own) && !own.outranks(other) && (named.is_none() || other.succeeds(own))
+    };
+    if let Some(other) = unfinished.iter().find(is_ahead) {
+        let subject = if other.succeeds(own) {
+            "a successor"
+        } else {
+            "another backup"
+        };
+        return Some(format!(
+            "{subject} has writes, but has not finished its first base: {}. Wait for that base, \
+             or use `menzil restore` if its server is lost",
+            other.describe()
+        ));
+    }
+    if named.is_some() {
+        return None;
+    }
+    let single = histories
+        .iter()
+        .filter(|other| other.is_single && !own.outranks(other))
+        .filter(|single| !histories.iter().any(|other| other.outlasts(single)))
+        .max_by_key(|single| single.time_ms)?;
+    Some(format!(
+        "a single backup may have writes that the standby lacks: {}. To use it, run `menzil \
+         restore` with `--from {}`",
+        single.describe(),
+        single.id
+    ))
+}

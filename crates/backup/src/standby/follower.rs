@@ -7,7 +7,7 @@ use menzil_base::clock::system_ms;
 use menzil_base::log;
 
 use super::Standby;
-use super::decision::{Decision, candidates, decide, known_histories};
+use super::decision::{Decision, candidates, decide, describe_missing_writes, known_histories};
 use super::mirrors::Slot;
 use super::stored::{StoredState, cluster_states, summarize};
 use super::view::View;
@@ -138,17 +138,10 @@ impl<'a> Follower<'a> {
         let obstacle = match decide(&candidates, &self.stored.source, named.as_deref()) {
             Decision::Follow(own) if own.id == self.stored.source => {
                 self.warn_of_others(own, &histories);
-                let is_ahead = |next: &&Summary| {
-                    next.id != own.id && next.succeeds(own) && !own.outranks(next)
-                };
-                let Some(next) = unfinished.iter().find(is_ahead) else {
-                    return self.keep_copy().map(|()| None);
-                };
-                format!(
-                    "a successor has writes, but has not finished its first base: {}. Wait for \
-                     that base, or use `menzil restore` if its server is lost",
-                    next.describe()
-                )
+                match describe_missing_writes(own, &histories, &unfinished, named.as_deref()) {
+                    Some(obstacle) => obstacle,
+                    None => return self.keep_copy().map(|()| None),
+                }
             }
             Decision::Follow(next)
                 if self.is_only_copy && !next.contains(&summarize(&self.stored.mirrors)) =>
@@ -250,8 +243,10 @@ impl<'a> Follower<'a> {
                 return self.set_obstacle(Self::only_copy_obstacle(&next.id));
             }
         }
+        let is_encrypted = self.standby.archive.envelope.is_encrypted();
         self.save(|stored| {
             stored.source.clone_from(&next.id);
+            stored.is_encrypted = is_encrypted;
             stored.mirrors = std::mem::take(&mut stored.incoming);
         })?;
         self.is_only_copy = false;

@@ -233,7 +233,9 @@ impl Standby {
             ));
         }
         staged.outcome.warnings.extend(warnings);
-        descent.write(&staged.directory, &self.archive)?;
+        let mut history = descent.into_file(&self.archive);
+        history.is_encrypted |= stored.is_encrypted;
+        history.store(&staged.directory)?;
         File::create(staged.directory.join(PROMOTION_FILE))
             .map_err(Error::with_path(&staged.directory))?;
         staged.install(prepare)

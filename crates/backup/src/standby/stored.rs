@@ -26,6 +26,8 @@ pub(super) struct StoredState {
     pub(super) source: String,
     /// The copy that a promotion installs.
     pub(super) mirrors: Mirrors,
+    /// Whether the copy was followed with a key, which a later process may lack.
+    pub(super) is_encrypted: bool,
     /// The ID of the history that is being downloaded to replace the copy.
     pub(super) incoming_source: String,
     pub(super) incoming: Mirrors,

@@ -249,6 +249,13 @@ impl<'a> HistoryTracker<'a> {
             if self.counter.history.origin == Origin::New && self.has_other_histories()? {
                 self.counter.history.origin = Origin::Empty;
             }
+            // A restored directory can start with another key than the restore had.
+            if self.unrivalled_ms() > 0 {
+                let writers = read_writers(archive, &archive.list_writer_ids()?)?;
+                if writers.iter().any(Writer::has_other_key_or_format) {
+                    self.record_unreadable(&writers);
+                }
+            }
         } else if self.file.id != id {
             self.branch(mark)?;
         }
