@@ -43,6 +43,13 @@ impl Error {
         matches!(self, Self::Store(error) if error.kind == menzil_objects::ErrorKind::Unavailable)
     }
 
+    /// Whether the store refuses an object because of its storage class, disk or KMS key, so that
+    /// other objects may still be readable.
+    pub(crate) fn is_object_refused(&self) -> bool {
+        !self.is_temporary()
+            && matches!(self, Self::Store(error) if error.is_object_unreadable || error.is_kms_failure)
+    }
+
     /// How long the store has asked its clients to wait, or zero.
     pub(crate) fn retry_after(&self) -> Duration {
         if let Self::Store(error) = self {

@@ -20,11 +20,21 @@ impl Archive {
     /// Chooses the format for this archive and its clones, unless it has one. `setting` is the
     /// value of `backup_format`, and `own_id` is the ID of the writer.
     pub(crate) fn choose_format(&self, setting: u8, own_id: &str) -> Result<(), Error> {
+        self.choose_format_skipping(setting, own_id, &is_damage)
+    }
+
+    /// As [`Self::choose_format`], but `is_skipped` decides after which errors an object is skipped.
+    pub(crate) fn choose_format_skipping(
+        &self,
+        setting: u8,
+        own_id: &str,
+        is_skipped: &dyn Fn(&Error) -> bool,
+    ) -> Result<(), Error> {
         if self.format.get().is_none() {
             let format = match setting {
                 1 => Format::Plain,
                 2 => Format::Packed,
-                _ => self.stored_format(own_id)?,
+                _ => self.stored_format(own_id, is_skipped)?,
             };
             self.format.get_or_init(|| format);
         }
@@ -32,7 +42,11 @@ impl Archive {
     }
 
     /// Returns the format of the writer's own backup, or else of the backup with the newest base.
-    fn stored_format(&self, own_id: &str) -> Result<Format, Error> {
+    fn stored_format(
+        &self,
+        own_id: &str,
+        is_skipped: &dyn Fn(&Error) -> bool,
+    ) -> Result<Format, Error> {
         let mut ids = self.list_writer_ids()?;
         ids.sort_by_key(|id| id != own_id);
         let mut others = Vec::new();
@@ -40,13 +54,13 @@ impl Archive {
             let base = self.list_bases(&id, None)?.pop();
             if id != own_id {
                 others.push((id, base));
-            } else if let Some(format) = self.writer_format(&id, base)? {
+            } else if let Some(format) = self.writer_format(&id, base, is_skipped)? {
                 return Ok(format);
             }
         }
         others.sort_by_key(|(_, base)| Reverse(base.map(|base| base.time_ms)));
         for (id, base) in others {
-            if let Some(format) = self.writer_format(&id, base)? {
+            if let Some(format) = self.writer_format(&id, base, is_skipped)? {
                 return Ok(format);
             }
         }
@@ -55,7 +69,12 @@ impl Archive {
 
     /// Returns the format of a writer's last log object, or else of its newest `base`. It is 1 if
     /// neither can be read, and `None` if neither exists.
-    fn writer_format(&self, id: &str, base: Option<BaseName>) -> Result<Option<Format>, Error> {
+    fn writer_format(
+        &self,
+        id: &str,
+        base: Option<BaseName>,
+        is_skipped: &dyn Fn(&Error) -> bool,
+    ) -> Result<Option<Format>, Error> {
         let mut last = None;
         let from = base.as_ref().map(BaseName::log_start).unwrap_or_default();
         self.for_each_log(id, from, &mut |log, _| {
@@ -68,7 +87,7 @@ impl Archive {
             .flatten()
         {
             match self.get_format(key) {
-                Err(error) if is_damage(&error) => format = Some(Format::Plain),
+                Err(error) if is_skipped(&error) => format = Some(Format::Plain),
                 result => return result.map(Some),
             }
         }

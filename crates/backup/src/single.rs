@@ -45,6 +45,11 @@ pub fn check_destination(archive: &Archive, server: &SourceServer) -> Result<boo
     let own = writers
         .iter()
         .find(|writer| Some(&writer.id) == server.backup_id.as_ref());
+    if let Some(writer) = own
+        && let Err(error @ Error::Store(_)) = &writer.state
+    {
+        return Err(error.clone());
+    }
     if let Some(writer) = own.or_else(|| writers.first())
         && !archive.envelope.is_encrypted()
         && writer.needs_key(archive)?

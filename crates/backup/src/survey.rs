@@ -170,6 +170,7 @@ impl Writer {
         let logs = without_forks(logs);
         let mut tail = Tail::Whole;
         let mut state = match last_state(archive, id, &bases, &logs, &mut tail) {
+            Err(error) if error.is_object_refused() => Err(error),
             // The store has failed. The writer cannot be skipped, because it may be the member with
             // the newest data.
             Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
@@ -188,6 +189,10 @@ impl Writer {
                 Ok(entry) if !entry.has_base => {
                     unfinished = Some(entry.state);
                     0
+                }
+                Err(error) if error.is_object_refused() => {
+                    state = Err(error);
+                    written_ms
                 }
                 Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
                 // The writer's manifests are lost. The writer still gets a nonzero time, so that a
@@ -224,7 +229,7 @@ impl Writer {
         })?;
         let is_continued =
             start.is_some_and(|start| last.is_none_or(|log| log.generation == start.generation));
-        if is_continued && last == self.last_log {
+        if is_continued && last == self.last_log && !self.is_refused() {
             return Ok(());
         }
         if is_continued
@@ -247,6 +252,7 @@ impl Writer {
     pub(crate) fn identify_member(&mut self, archive: &Archive) -> Result<(), Error> {
         if let Some(log) = &self.last_log
             && self.state.is_err()
+            && !self.is_refused()
             && self.has_uploaded_base()
         {
             match archive.get_log(&self.id, log, &mut Vec::new()) {
@@ -273,7 +279,8 @@ impl Writer {
 
     /// Whether the writer has a base that cannot be read, although it is not known to be damaged.
     pub(crate) fn has_other_key_or_format(&self) -> bool {
-        !self.bases.is_empty() && matches!(self.state, Err(Error::Unreadable(_)))
+        !self.bases.is_empty()
+            && (self.is_refused() || matches!(self.state, Err(Error::Unreadable(_))))
     }
 
     /// Returns the run that wrote the newest log object, or else the newest base.
@@ -309,6 +316,11 @@ impl Writer {
     /// Whether the writer has unknown records that a backup which ends at `time_ms` may lack.
     pub(crate) fn has_unknown_records_after(&self, time_ms: u64) -> bool {
         matches!(self.tail, Tail::Damaged(_)) && self.written_ms > time_ms
+    }
+
+    /// Whether the store has refused the writer's state. That can end without a new object.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.state.as_ref().is_err_and(Error::is_object_refused)
     }
 
     pub(crate) fn has_uploaded_base(&self) -> bool {

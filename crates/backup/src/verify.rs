@@ -28,7 +28,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 use crate::target::write_json;
 pub(crate) use inventory::Inventory;
-use record::Record;
+use record::{ReadProgress, Record};
 
 const FILE: &str = "backup-verified";
 const POLL_EVERY: Duration = Duration::from_millis(100);
@@ -82,7 +82,12 @@ impl Verifier {
         let path = settings.data_dir.join(FILE);
         // Without the file, everything is verified again.
         let json = std::fs::read(&path).unwrap_or_default();
-        let record: Record = serde_json::from_slice(&json).unwrap_or_default();
+        let mut record: Record = serde_json::from_slice(&json).unwrap_or_default();
+        let url = archive.to_string();
+        if record.url != url {
+            record.url = url;
+            record.read = ReadProgress::default();
+        }
         let interval = Duration::from_secs(settings.backup_verify_seconds);
         let rate = settings.backup_verify_bytes_per_second;
         inventory.lock().load(record.clone(), rate > 0);

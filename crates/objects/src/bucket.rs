@@ -20,6 +20,8 @@ use crate::{Error, ErrorKind, options, xml};
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
 /// A larger difference from the store's clock is reported as the cause of a refusal.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
+const CHECK_KMS: &str = "check AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_KMS_KEY_ID, and that the \
+                         KMS key is enabled and allows kms:GenerateDataKey and kms:Decrypt";
 const FULL: &str = "the store is full or over its quota; free some space, or raise the quota";
 
 pub(crate) struct Bucket {
@@ -349,6 +351,7 @@ impl Bucket {
         let advice = self.advice(response, &resolved.source, permission);
         let mut error = response.to_error(&advice, &secrets);
         error.is_object_unreadable = response.error_code() == "InvalidObjectState";
+        error.is_kms_failure = advice == CHECK_KMS;
         if is_expiry(&response.error_code()) && self.provider.discard_expired() {
             error.kind = ErrorKind::Unavailable;
         }
@@ -412,8 +415,7 @@ fn advice_on_feature(code: &str, message: &str) -> Option<&'static str> {
     } else if code.starts_with("KMS")
         || mentions(&["kms:", "kms ", "side encryption", "side-encryption"])
     {
-        "check AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_KMS_KEY_ID, and that the KMS key is enabled \
-         and allows kms:GenerateDataKey and kms:Decrypt"
+        CHECK_KMS
     } else if mentions(&[
         "object lock",
         "objectlock",

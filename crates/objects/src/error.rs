@@ -13,6 +13,8 @@ pub struct Error {
     /// Whether the store has an object but cannot read it, because it is archived or its disk has
     /// failed. A new object with the same contents may be readable.
     pub is_object_unreadable: bool,
+    /// Whether the store cannot use a KMS key. Other objects may have another key.
+    pub is_kms_failure: bool,
     /// Whether the endpoint has never answered this process.
     pub(crate) is_first_contact: bool,
     text: String,
@@ -38,6 +40,7 @@ impl Error {
             kind,
             retry_after: Duration::ZERO,
             is_object_unreadable: false,
+            is_kms_failure: false,
             is_first_contact: false,
             text,
         }

@@ -69,7 +69,7 @@ impl View {
         let Some(writer) = self.writer(id) else {
             return Ok(true);
         };
-        if archive.list_bases(id, None)?.last() != writer.bases.last() {
+        if writer.is_refused() || archive.list_bases(id, None)?.last() != writer.bases.last() {
             return Ok(true);
         }
         // Each round lists the log of a mirrored writer anyway.

@@ -149,7 +149,7 @@ impl BaseUpload<'_> {
             .archive
             .get(&block_key(&self.id, name), &mut Vec::new())
         {
-            Err(error) if is_damage(&error) => return Ok(false),
+            Err(error) if is_damage(&error) || error.is_object_refused() => return Ok(false),
             result => result?,
         }
         inventory.lock().intact_leftovers.insert(leftover);

@@ -300,7 +300,7 @@ impl Jobs {
 
         self.journal_bytes = Some(journal_bytes(uploader));
         let inventory = uploader.monitor.inventory.lock();
-        self.is_base_full = inventory.needs_full_base();
+        self.is_base_full = !inventory.may_reuse_blocks();
         let previous = if self.is_base_full {
             None
         } else {

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | A log that the journal continues | Its next object |
 //! | Only the backup from which the directory was restored | A log that begins at that point, and a base |
-//! | A log whose continuation was reclaimed, or a lost or damaged end | A new generation and base |
+//! | A log whose continuation was reclaimed, or a lost, damaged or refused end | A new generation and base |
 //! | No base any more, objects of an unknown run, or a log that the journal lacks | A new ID |
 
 use menzil_base::clock::system_ms;
@@ -22,9 +22,16 @@ use super::reporter::Reporter;
 use super::{Tail, Uploader};
 use crate::error::Error;
 use crate::format::State;
+use crate::history::HistoryFile;
 use crate::identity::Identity;
 use crate::names::{BaseName, LOG_START, LogName, LogPosition};
-use crate::survey::{Logs, without_forks};
+use crate::survey::{CLOCK_JUMP_MS, Logs, without_forks};
+use crate::verify::is_damage;
+
+/// The maximum number of log objects that are tried in the search for a readable one.
+const UNREADABLE_LOGS_MAX: usize = 16;
+/// How much later than its history file a directory's log can end. The file is written every minute.
+const UNRECORDED_MS_MAX: u64 = 60_000 + CLOCK_JUMP_MS;
 
 /// A backup's newest objects.
 #[derive(Default)]
@@ -45,7 +52,9 @@ pub(super) fn resume_upload<'a>(
     let setting = uploader.node.settings.backup_format;
     uploader
         .archive
-        .choose_format(setting, &reporter.identity.id)?;
+        .choose_format_skipping(setting, &reporter.identity.id, &|error| {
+            is_given_up(uploader, error)
+        })?;
     let mut newest = read_or_replace_backup(uploader, reporter)?;
 
     let last_state = newest.last_state(uploader, &reporter.identity.id)?;
@@ -53,7 +62,7 @@ pub(super) fn resume_upload<'a>(
     *tail = uploader.node.journal.tail();
     tail.set_retained_bytes_max(uploader.log_pin_bytes_max());
 
-    let matches_directory = resume_tail(tail, &newest, last_state.as_ref(), reporter)?;
+    let matches_directory = resume_tail(uploader, tail, &newest, last_state.as_ref(), reporter)?;
     if !matches_directory {
         let shared = newest.last_undisputed_state(uploader, &reporter.identity);
         reporter.history.record_divergence(shared.as_ref());
@@ -142,6 +151,7 @@ fn read_or_replace_backup(
 /// this data directory: the newest objects must come from known runs, and the journal must have the
 /// position at which the log ends.
 fn resume_tail(
+    uploader: &Uploader<'_>,
     tail: &mut Tail<'_>,
     newest: &NewestObjects,
     last_state: Option<&State>,
@@ -153,8 +163,16 @@ fn resume_tail(
     }
     match last_state {
         Some(state) => Ok(tail.resume(state.mark.clone())?),
-        None => Ok(true),
+        None => newest.is_readable_part_in_journal(uploader, &reporter.identity.id),
     }
+}
+
+/// Whether the backup continues without an object whose download has failed. Most errors of the
+/// store may pass, so they count only if a full base is to be uploaded anyway.
+fn is_given_up(uploader: &Uploader<'_>, error: &Error) -> bool {
+    is_damage(error)
+        || error.is_object_refused()
+        || (matches!(error, Error::Store(_)) && uploader.monitor.inventory.lock().needs_full_base())
 }
 
 fn start_separate_backup(reporter: &mut Reporter<'_>) {
@@ -295,7 +313,43 @@ impl NewestObjects {
         Some(entry.ok()?.state)
     }
 
-    /// The state at the end of the log. `None` if the log is empty, damaged or has a gap.
+    /// Compares the journal with the newest readable object of a log that cannot be continued.
+    /// Without that, a new base of a directory that was rolled back would hide the later writes.
+    /// If the store refuses an object, that base reuses no blocks.
+    fn is_readable_part_in_journal(
+        &self,
+        uploader: &Uploader<'_>,
+        id: &str,
+    ) -> Result<bool, Error> {
+        let Uploader { node, archive, .. } = *uploader;
+        let mut refused_ms = 0;
+        for (log, _) in self.logs.iter().rev().take(UNREADABLE_LOGS_MAX) {
+            match archive.get_log(id, log, &mut Vec::new()) {
+                Ok(entry) => return Ok(node.journal.tail().resume(entry.state.mark)?),
+                Err(error) if !is_given_up(uploader, &error) => return Err(error),
+                Err(Error::Store(_)) => {
+                    uploader.monitor.inventory.lock().forbid_reuse();
+                    refused_ms = refused_ms.max(log.time_ms);
+                }
+                Err(_) => {}
+            }
+        }
+        if let Some(base) = self.bases.last() {
+            match archive.get_manifest(id, base) {
+                Ok(manifest) if !node.journal.tail().resume(manifest.state.mark.clone())? => {
+                    return Ok(false);
+                }
+                Err(error) if !is_given_up(uploader, &error) => return Err(error),
+                Err(Error::Store(_)) => uploader.monitor.inventory.lock().forbid_reuse(),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        // Refused objects may be intact, and only their keys show how recent they are.
+        Ok(HistoryFile::load(&node.settings.data_dir)
+            .is_none_or(|file| refused_ms <= file.state.time_ms + UNRECORDED_MS_MAX))
+    }
+
+    /// The state at the end of the log. `None` if the log is empty, unreadable or has a gap.
     fn last_state(&self, uploader: &Uploader<'_>, id: &str) -> Result<Option<State>, Error> {
         let archive = uploader.archive;
         let logs = without_forks(self.logs.clone());
@@ -331,7 +385,7 @@ impl NewestObjects {
             (None, _) => return Ok(None),
         };
         match state {
-            Err(error) if crate::verify::is_damage(&error) => Ok(None),
+            Err(error) if is_given_up(uploader, &error) => Ok(None),
             state => state.map(Some),
         }
     }

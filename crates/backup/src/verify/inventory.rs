@@ -102,6 +102,7 @@ impl Inventory {
             self.consecutive_repairs += u32::from(self.is_log_end_lost);
             self.record = Record {
                 id: id.to_owned(),
+                url: std::mem::take(&mut self.record.url),
                 needs_full_base: self.record.needs_full_base,
                 ..Record::default()
             };
@@ -343,7 +344,16 @@ impl Inventory {
         self.record.needs_full_base
     }
 
+    pub(crate) fn may_reuse_blocks(&self) -> bool {
+        !self.record.needs_full_base && !self.record.is_reuse_unsafe
+    }
+
+    pub(crate) fn forbid_reuse(&mut self) {
+        self.record.is_reuse_unsafe = true;
+    }
+
     pub(crate) fn set_needs_full_base(&mut self, is_needed: bool) {
+        self.record.is_reuse_unsafe = false;
         self.record.needs_full_base = is_needed;
         // A comparison also saves the record.
         self.is_comparison_due = true;

@@ -103,6 +103,9 @@ impl Reader {
                 Ok(()) => {}
                 Err(error) if is_damage(&error) => {
                     inventory.record_damaged(object, error.to_string());
+                    if error.is_object_refused() && inventory.is_damaged() {
+                        inventory.forbid_reuse();
+                    }
                 }
                 Err(error) => {
                     // A newer base may not need the object.

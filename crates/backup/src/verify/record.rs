@@ -11,6 +11,8 @@ use crate::names::{BaseName, LogPosition, parse_block_name};
 pub(super) struct Record {
     /// The backup to which the other fields apply.
     pub(super) id: String,
+    /// The store from which the objects were read back.
+    pub(super) url: String,
     /// The number of the oldest base that has not expired.
     pub(super) oldest_base: u64,
     /// The number of the newest base that was uploaded, even if the store has lost it.
@@ -22,6 +24,9 @@ pub(super) struct Record {
     pub(super) damage: Vec<Damage>,
     /// Whether the next base must reuse nothing of its predecessor.
     pub(super) needs_full_base: bool,
+    /// Whether the store has refused an object, and so may refuse the blocks of the same age. The
+    /// next base then reuses nothing, but is not due any earlier.
+    pub(super) is_reuse_unsafe: bool,
     pub(super) read: ReadProgress,
 }
 
