@@ -8,6 +8,7 @@
 //! members, users and permissions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
@@ -22,6 +23,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// For how many checks in a row the node may be unable to apply a catalog that it has received, as
 /// when a shard is stuck: one minute.
 const UNAPPLIED_CHECKS_MAX: u64 = 120;
+/// The time that the catalog gets to elect a leader after a pause, which may have hit all nodes.
+const ELECTION_GRACE_MS: u64 = 3000;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gives up this node's leaderships whenever its catalog is stale, until the server stops.
@@ -44,8 +47,10 @@ pub(super) async fn watch(node: Arc<Node>) {
         };
         failed_checks += 1;
         // The check also fails just after a pause of this process, or while a large change applies.
-        if failed_checks <= UNAPPLIED_CHECKS_MAX && cluster.engine().is_up_to_date(GroupId::CATALOG)
-        {
+        let next_check_ms = cluster.next_catalog_check_ms.load(Ordering::Relaxed);
+        let may_become_current = node.clock.uptime_ms() < next_check_ms + ELECTION_GRACE_MS
+            || cluster.engine().is_up_to_date(GroupId::CATALOG);
+        if failed_checks <= UNAPPLIED_CHECKS_MAX && may_become_current {
             continue;
         }
         let is_serving = node
