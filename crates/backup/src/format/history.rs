@@ -92,4 +92,3 @@ pub(crate) struct Account {
     /// The accounts with the lowest depth are dropped first.
     pub(crate) depth: u64,
 }
-

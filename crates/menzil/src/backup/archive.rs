@@ -29,7 +29,7 @@ pub(crate) struct Access {
     /// File with the key of an encrypted backup
     #[arg(long, value_name = "FILE", alias = "backup-key-file")]
     key_file: Option<PathBuf>,
-    /// ID of the backup to use [default: the one that has replaced all others]
+    /// Backup to use [default: chosen by descent]
     #[arg(long, value_name = "ID")]
     from: Option<String>,
 }
