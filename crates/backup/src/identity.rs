@@ -95,7 +95,7 @@ impl Identity {
         }
     }
 
-    /// Reads the stored identity, whoever it belongs to.
+    /// Reads the stored identity without checking its owner.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         let path = Some(data_dir.join(FILE)).filter(|path| path.is_file())?;
         serde_json::from_slice(&fs::read(path).ok()?).ok()

@@ -29,7 +29,7 @@ const OLDER_LOGS_MAX: usize = 900;
 #[derive(Default)]
 pub(super) struct Cursors {
     connection: u64,
-    /// The name of the last block that was compared; empty before a pass over the blocks.
+    /// The name of the last block that was compared, or empty to start with the first block.
     block: String,
     /// The comparison with which that pass began.
     pass_start: Option<Verified>,
