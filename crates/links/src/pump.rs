@@ -34,7 +34,7 @@ use crate::rewrite::{DeliveryFlags, Peer};
 use crate::shovel::DROP_UNROUTABLE;
 use crate::spec::{MessageLimit, Queue, Source, UnroutableAction};
 use crate::status::{RateSample, State};
-use crate::task::{Backoff, Context, Side, sleep_until_or_forever};
+use crate::task::{Backoff, Context, Side, TaskCommand, sleep_until_or_forever};
 use crate::window::{Refusal, Window};
 
 use connect::open_destination;
@@ -195,6 +195,11 @@ impl Forwarder {
                 None => {}
             }
             self.consume_if_wanted().await?;
+            // The last read may have ended after the stop, with messages that the link's creator is
+            // no longer permitted to move.
+            if *cx.command.borrow() != TaskCommand::Run {
+                return Ok(DisconnectReason::Stopped);
+            }
 
             let before = self.window.in_flight();
             let sent = self.publish_batch().await;

@@ -105,11 +105,14 @@ impl Route {
             .serve(&self.effect, self.handler, request, admin.clone());
         let handler = Box::pin(serve);
         Ok(match (&self.effect, record) {
-            (Effect::Reads, _) | (_, None) => handler.await,
+            (Effect::Reads, _) | (Effect::Exports(_), None) => handler.await,
             (Effect::Exports(_), Some(record)) => recorder::run_export(record, handler).await,
-            (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
+            (Effect::Changes(action) | Effect::Destroys(action), record) => {
                 let old_catalog = admin.node.catalog.read();
-                let response = recorder::run_change(record, action, handler).await;
+                let response = match record {
+                    Some(record) => recorder::run_change(record, action, handler).await,
+                    None => handler.await,
+                };
                 // If the request changed permissions, shovels and other links must obey them before
                 // the response is sent.
                 admin.links.apply_permission_changes(&old_catalog).await;
