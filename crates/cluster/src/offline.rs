@@ -126,6 +126,15 @@ impl OfflineReplicas {
         self.replicas.iter().map(|replica| replica.group).collect()
     }
 
+    /// Returns the term and index of the last entry of a group's replica.
+    pub fn log_end(&self, group: GroupId) -> Option<(u64, u64)> {
+        let replica = self
+            .replicas
+            .iter()
+            .find(|replica| replica.group == group)?;
+        Some((replica.applied.point.term, replica.applied.point.index))
+    }
+
     /// The catalog's entries.
     pub fn catalog(&self) -> Vec<Fact> {
         match self.replicas.first().map(|replica| &replica.state) {

@@ -191,8 +191,13 @@ impl<D: Disk> Engine<D> {
     /// last reported.
     pub fn is_up_to_date(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| {
-            let claimed = self.context.nodes.claimed_index(group);
-            replica.is_promoted()
+            let nodes = &self.context.nodes;
+            let claimed = nodes.claimed_index(group);
+            // A leader that cannot send learns of its successor only from that node's claim.
+            let is_replaced = nodes
+                .others()
+                .any(|node| nodes.claimed_term(node, group) > Some(replica.raw_node.raft.term));
+            (replica.is_promoted() && !is_replaced)
                 || claimed.is_some_and(|index| index <= replica.applied.point.index)
         })
     }

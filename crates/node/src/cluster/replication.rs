@@ -7,6 +7,7 @@
 //! A step outside the replication thread also never waits for disk space.
 
 mod availability;
+mod catalog_contact;
 mod engine_loop;
 mod joining;
 mod leadership;

@@ -84,8 +84,6 @@ pub struct Cluster {
     pub catalog_applied: watch::Sender<u64>,
     /// The uptime at which the catalog was last known to be current, or [`NEVER`].
     pub(crate) catalog_current_ms: AtomicU64,
-    /// The uptime at which to confirm next that the catalog is current.
-    pub(crate) next_catalog_check_ms: AtomicU64,
 }
 
 impl Cluster {
@@ -114,7 +112,6 @@ impl Cluster {
             catalog_lock: Arc::default(),
             catalog_applied: watch::Sender::default(),
             catalog_current_ms: AtomicU64::new(NEVER),
-            next_catalog_check_ms: AtomicU64::new(0),
         }
     }
 

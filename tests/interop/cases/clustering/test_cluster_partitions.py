@@ -55,9 +55,9 @@ def route(verb, some, others):
 cut, heal = functools.partial(route, "add"), functools.partial(route, "delete")
 
 
-def block(source, destination):
+def block(source, destination, verb="add"):
     """Acts as a one-sided firewall: the destination's own connections to the source keep working."""
-    network.ip(f"rule add from {source.host} to {destination.host} ipproto 6 dport {network.CLUSTER_PORT} blackhole")
+    network.ip(f"rule {verb} from {source.host} to {destination.host} ipproto 6 dport {network.CLUSTER_PORT} blackhole")
 
 
 def readiness(node):
@@ -160,6 +160,20 @@ def test_the_catalog_leaves_a_node_that_another_cannot_hear(cluster):
 
 
 @in_namespaces(3)
+def test_logins_succeed_once_a_one_sided_firewall_is_removed(cluster):
+    cluster.wait_until_replicated()
+    leader, entry = cluster.leader(), cluster.followers()[0]
+    conns = [rawamqp.Conn.open(entry.target(), timeout=WAIT_SECONDS) for _ in range(2)]
+    block(entry, leader)
+    for conn in conns:
+        conn.send(1, "channel.open")  # Each trunk now has output to retransmit.
+    time.sleep(16)  # The leader drops the trunks, and TCP's next retransmission is 10 seconds away.
+    block(entry, leader, "delete")
+    until(lambda: all(node["running"] for node in leader.status()["nodes"]), "the reconnection")
+    assert serves(entry, "/")
+
+
+@in_namespaces(3)
 def test_a_deleted_user_stops_on_a_node_that_only_receives(cluster):
     leader = cluster.leader(None)
     follower, third = set(cluster) - {leader}
@@ -185,7 +199,28 @@ def test_a_node_that_resumes_does_not_trust_its_old_users(cluster):
     until(lambda: leader.api().request("DELETE", "users/ada").status in (204, 404), "the deletion")
     time.sleep(11)  # Old permissions apply for 10 seconds.
     follower.resume()
+    time.sleep(0.2)
+    follower.pause()  # A second pause must not count as time in which the node heard from the leader.
+    time.sleep(2.2)
+    follower.resume()
     assert [ada.request("GET", "users").status for _ in range(2)] == [503, 503]
+
+
+@in_namespaces(3)
+def test_a_replaced_leader_that_only_receives_does_not_trust_its_old_users(cluster):
+    leader = cluster.leader(None)
+    second, third = set(cluster) - {leader}
+    leader.api().put("users/ada", {"password": "secret", "tags": "administrator"})
+    ada = leader.api().as_user("ada", "secret")
+    until(lambda: ada.request("GET", "users").status == 200, "the user")
+    time.sleep(2)  # The catalog becomes idle.
+    leader.pause()
+    block(leader, second)
+    block(leader, third)
+    until(lambda: second.api().request("DELETE", "users/ada").status in (204, 404), "the deletion")
+    time.sleep(11)  # Old permissions apply for 10 seconds.
+    leader.resume()
+    assert {ada.request("GET", "users").status for _ in range(2)} <= {401, 503}
 
 
 if __name__ == "__main__":

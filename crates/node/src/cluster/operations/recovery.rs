@@ -67,6 +67,24 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     cluster.peers.answer(FORCE_SERVICE, answer);
 }
 
+/// Returns the last Raft index of the group's log on this node, and on those of `nodes` that answer.
+pub(crate) async fn query_last_indexes(
+    cluster: &Cluster,
+    nodes: &[NodeId],
+    group: GroupId,
+    time_limit: Duration,
+) -> BTreeMap<NodeId, u64> {
+    let local_replica = inspect_replica(cluster, group);
+    let mut replicas = cluster
+        .query_nodes(nodes, INSPECT_SERVICE, &group.0, time_limit)
+        .await;
+    replicas.insert(cluster.local_id(), local_replica);
+    replicas
+        .into_iter()
+        .filter_map(|(node, replica)| Some((node, replica?.index)))
+        .collect()
+}
+
 /// Finds the most recent replica, and plans the recovery from it. Fails, with the reason, if a
 /// recovery is unnecessary or unsafe.
 pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {

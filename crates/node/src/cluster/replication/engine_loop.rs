@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
@@ -20,6 +19,7 @@ use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
 use parking_lot::MutexGuard;
 
+use super::catalog_contact::CatalogContact;
 use super::leadership::LeadershipEvent;
 use super::{release, snapshots, space, versions};
 use crate::cluster::moves::Plan;
@@ -34,10 +34,6 @@ const FRAME_BYTES: usize = 1 << 20;
 /// The prepared disk space that a step outside the replication thread needs, so that it never has
 /// to prepare a segment. It covers the records of the largest input of such a step.
 const INLINE_RESERVE_BYTES: u64 = 2 << 20;
-/// The interval at which the node records that its catalog is current.
-const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
-/// A tick that is this late, and later than the node timeout, shows that the process was paused.
-const PAUSE_MIN: Duration = Duration::from_secs(3);
 
 /// Channels to the worker threads. The threads run until these senders are dropped, so the result
 /// of a send can be ignored.
@@ -56,19 +52,23 @@ impl Drop for Workers {
 /// The replication thread: it ticks, and does the steps that other threads leave to it.
 pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
     let mut tick_at = Instant::now();
+    let mut contact = CatalogContact::default();
     while let Some(step) = cluster.inbox.begin_step(tick_at) {
         // This time is read first, so that a later pause cannot make the catalog seem newer.
         let uptime_ms = node.clock.uptime_ms();
         let now = Instant::now();
         let is_tick_due = now >= tick_at;
         if is_tick_due {
-            distrust_catalog_after_pause(node, cluster, now - tick_at);
             tick_at = now + TICK;
         }
         let is_catalog_current =
             run_step(node, cluster, &workers, step, cluster.engine(), is_tick_due);
-        if is_catalog_current {
-            record_current_catalog(cluster, &workers, uptime_ms);
+        if is_catalog_current && contact.observe(node, cluster, uptime_ms, is_tick_due) {
+            // The leadership thread stores the time, so that it first applies the changes of the
+            // catalog that are already in its queue.
+            let _ = workers
+                .changes
+                .send(LeadershipEvent::CatalogIsCurrent(uptime_ms));
         }
     }
     // The node is stopping. End all leaderships, and release what waits for them.
@@ -166,30 +166,6 @@ fn resources(node: &Node) -> Resources {
             0 => u64::MAX,
             free => free.saturating_sub(reserved),
         },
-    }
-}
-
-/// The engine counts no time during a pause, and then receives old messages. Its view of the
-/// catalog is reliable again once it has had the time to lose a silent leader, or its own majority.
-fn distrust_catalog_after_pause(node: &Node, cluster: &Cluster, tick_delay: Duration) {
-    let timeout_ms = node.settings.cluster_node_timeout_ms;
-    if tick_delay > PAUSE_MIN.max(Duration::from_millis(timeout_ms)) {
-        let until_ms = node.clock.uptime_ms() + timeout_ms + CATALOG_CHECK_INTERVAL_MS;
-        cluster
-            .next_catalog_check_ms
-            .store(until_ms, Ordering::Relaxed);
-    }
-}
-
-/// Records that the catalog is current. The leadership thread stores the time, so that it first
-/// applies the changes of the catalog that are already in its queue.
-fn record_current_catalog(cluster: &Cluster, workers: &Workers, now_ms: u64) {
-    let next_check_ms = &cluster.next_catalog_check_ms;
-    if now_ms >= next_check_ms.load(Ordering::Relaxed) {
-        next_check_ms.store(now_ms + CATALOG_CHECK_INTERVAL_MS, Ordering::Relaxed);
-        let _ = workers
-            .changes
-            .send(LeadershipEvent::CatalogIsCurrent(now_ms));
     }
 }
 

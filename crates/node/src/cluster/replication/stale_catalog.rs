@@ -8,12 +8,12 @@
 //! members, users and permissions.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
 use menzil_cluster::GroupId;
 
+use super::catalog_contact::SILENCE_MS_MAX;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::feature_level;
@@ -23,8 +23,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// For how many checks in a row the node may be unable to apply a catalog that it has received, as
 /// when a shard is stuck: one minute.
 const UNAPPLIED_CHECKS_MAX: u64 = 120;
-/// The time that the catalog gets to elect a leader after a pause, which may have hit all nodes.
-const ELECTION_GRACE_MS: u64 = 3000;
+/// The time beyond the node timeout that the catalog gets to elect a leader after a pause, which may
+/// have hit all nodes.
+const ELECTION_GRACE_MS: u64 = 4000;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gives up this node's leaderships whenever its catalog is stale, until the server stops.
@@ -40,16 +41,23 @@ pub(super) async fn watch(node: Arc<Node>) {
     });
 
     let mut failed_checks = 0;
+    let mut previous_check_ms = node.clock.uptime_ms();
+    let mut grace_ends_ms = 0;
     while let Some(_round) = node.wait_for_next_run(CHECK_EVERY).await {
-        let Err(reason) = cluster.check_catalog_current(node.clock.uptime_ms()) else {
+        let now_ms = node.clock.uptime_ms();
+        let was_paused = now_ms > previous_check_ms + SILENCE_MS_MAX;
+        previous_check_ms = now_ms;
+        if was_paused {
+            grace_ends_ms = now_ms + node.settings.cluster_node_timeout_ms + ELECTION_GRACE_MS;
+        }
+        let Err(reason) = cluster.check_catalog_current(now_ms) else {
             failed_checks = 0;
             continue;
         };
         failed_checks += 1;
         // The check also fails just after a pause of this process, or while a large change applies.
-        let next_check_ms = cluster.next_catalog_check_ms.load(Ordering::Relaxed);
-        let may_become_current = node.clock.uptime_ms() < next_check_ms + ELECTION_GRACE_MS
-            || cluster.engine().is_up_to_date(GroupId::CATALOG);
+        let may_become_current =
+            now_ms < grace_ends_ms || cluster.engine().is_up_to_date(GroupId::CATALOG);
         if failed_checks <= UNAPPLIED_CHECKS_MAX && may_become_current {
             continue;
         }
