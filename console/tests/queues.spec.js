@@ -89,6 +89,25 @@ test('purge and delete say what they destroy, and a long queue needs its name', 
   await expect(page.getByText('There are no queues')).toBeVisible();
 });
 
+test('the end of a slow action does not close a later question', async ({ page, broker, open }) => {
+  await fill(await broker.channel(), 'orders', 2);
+  let hold;
+  const held = new Promise((resolve) => (hold = resolve));
+  await page.route(/\/orders\/contents/, (route) => hold(route));
+  await open('#/queues/%2F/orders');
+  await page.getByRole('button', { name: 'Purge' }).click();
+  await page.getByRole('button', { name: 'Purge 2 messages' }).click();
+  const purge = await held;
+  await page.keyboard.press('Escape');
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await expect(page.getByRole('button', { name: 'Delete queue' })).toBeVisible();
+
+  await purge.continue();
+  await expect(page.getByText('Purged orders')).toBeVisible();
+  await page.getByRole('button', { name: 'Delete queue' }).click();
+  await expect(page.getByText('There are no queues')).toBeVisible();
+});
+
 test('a queue named "." cannot make a purge delete another queue', async ({ page, broker, open }) => {
   const channel = await broker.channel();
   await fill(channel, '.', 1);

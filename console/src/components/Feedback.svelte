@@ -1,7 +1,7 @@
 <!-- @component Shows the current confirmation and notice of `lib/feedback`. -->
 <script lang="ts">
   import { untrack } from 'svelte';
-  import { carryOut, feedback, secondQuestion } from '../lib/feedback.svelte';
+  import { carryOut, feedback, secondQuestion, toast } from '../lib/feedback.svelte';
   import { visible } from '../lib/format';
   import { route } from '../lib/route.svelte';
   import Dialog from './Dialog.svelte';
@@ -21,6 +21,11 @@
     // The user may have cancelled while the number was read.
     if (feedback.confirmation !== asked) return;
     const next = second ?? (await carryOut(asked));
+    // The user may have left this question, and opened another one.
+    if (feedback.confirmation && feedback.confirmation !== asked) {
+      if (next) toast(`The action "${asked.action}" was not completed. Repeat it to see why.`, 'error');
+      return;
+    }
     if (!next) return close();
     feedback.confirmation = next;
     typed = '';
