@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::cluster::state::View;
 use crate::driver::Node;
@@ -18,8 +19,13 @@ pub(super) async fn watch(node: Arc<Node>) {
     };
     let shared_node = Arc::clone(&node);
     let is_enabled = move || shared_node.has_feature_level(feature_level::RELEASE_0_3);
+    let node_timeout = Duration::from_millis(node.settings.cluster_node_timeout_ms);
     // The trunks outlive this task, because a stopping node's clients still need them.
-    tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
+    tokio::spawn(Arc::clone(&cluster.trunks).run(
+        cluster.view.subscribe(),
+        node_timeout,
+        is_enabled,
+    ));
     let mut changes = cluster.view.subscribe();
     let mut last_view = Arc::<View>::default();
     loop {

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::View;
 
@@ -33,6 +33,11 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// a leader without a majority keeps its shard. Otherwise, that leader would drop the clients of
 /// the other nodes, and commit their removal when it is elected again.
 const GAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The replication connections to a node end after this long without an acknowledgement.
+const LANE_TIMEOUT: Duration = Duration::from_secs(3);
+const LANE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a trunk may take to answer a ping after a long loss of the replication connections.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A trunk fails if the other host takes none of its output for this long.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
@@ -152,11 +157,16 @@ impl Trunks {
 
     /// Accepts the trunks of other nodes. Once `is_enabled` returns true, it also keeps this node's
     /// outgoing trunks connected.
-    pub(crate) async fn run(self: Arc<Self>, mut views: Views, is_enabled: impl Fn() -> bool) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        mut views: Views,
+        node_timeout: Duration,
+        is_enabled: impl Fn() -> bool,
+    ) {
         let trunks = Arc::clone(&self);
         let shared_views = views.clone();
         self.peers.serve(SERVICE, move |from, stream| {
-            Arc::clone(&trunks).run_trunk(from, stream, shared_views.clone())
+            Arc::clone(&trunks).run_trunk(from, stream, shared_views.clone(), node_timeout)
         });
         let mut tasks_by_node: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
         loop {
@@ -170,8 +180,9 @@ impl Trunks {
                 .filter(|node| **node != self.peers.me().id);
             for &node in others {
                 if !tasks_by_node.contains_key(&node) && is_enabled() {
-                    let tasks = (0..TRUNKS_PER_NODE)
-                        .map(|_| Arc::clone(&self).keep_connected(node, views.clone()));
+                    let tasks = (0..TRUNKS_PER_NODE).map(|_| {
+                        Arc::clone(&self).keep_connected(node, views.clone(), node_timeout)
+                    });
                     tasks_by_node.insert(node, tasks.collect());
                 }
             }
@@ -182,7 +193,12 @@ impl Trunks {
     }
 
     /// Keeps one trunk connected, until it is dropped.
-    async fn keep_connected(self: Arc<Self>, node: NodeId, mut views: Views) {
+    async fn keep_connected(
+        self: Arc<Self>,
+        node: NodeId,
+        mut views: Views,
+        node_timeout: Duration,
+    ) {
         loop {
             await_liveness(&mut views, node, true).await;
             // A failure is not logged here, because the replication connections report it.
@@ -191,14 +207,21 @@ impl Trunks {
                 () = await_liveness(&mut views, node, false) => None,
             };
             if let Some(stream) = stream {
-                Box::pin(Arc::clone(&self).run_trunk(node, stream, views.clone())).await;
+                Box::pin(Arc::clone(&self).run_trunk(node, stream, views.clone(), node_timeout))
+                    .await;
             }
             sleep(RETRY_AFTER).await;
         }
     }
 
     /// Runs a trunk until it fails, or a gap lasts too long.
-    async fn run_trunk(self: Arc<Self>, node: NodeId, stream: PeerStream, views: Views) {
+    async fn run_trunk(
+        self: Arc<Self>,
+        node: NodeId,
+        stream: PeerStream,
+        views: Views,
+        node_timeout: Duration,
+    ) {
         #[cfg(target_os = "linux")]
         let _ =
             rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, UNACKNOWLEDGED_MS_MAX);
@@ -215,9 +238,35 @@ impl Trunks {
         let reason = tokio::select! {
             reason = Box::pin(task) => reason.to_string(),
             () = await_long_gap(&trunk, node, views) => "the node is unreachable".to_owned(),
+            () = self.await_one_way_gap(&trunk, node, node_timeout), if is_outgoing => {
+                "this node cannot connect to it".to_owned()
+            }
         };
         self.ended.notify_one();
         log::debug("a trunk was closed", &[("node", &node), ("why", &reason)]);
+    }
+
+    /// Completes when this node has been unable to reach another for so long that the other has
+    /// dropped the trunk. That node counts as alive while its own connections work, and TCP would
+    /// notice the drop only at a retransmission, which can be many seconds after a repair.
+    async fn await_one_way_gap(&self, trunk: &Trunk, node: NodeId, node_timeout: Duration) {
+        let mut gap = LANE_TIMEOUT;
+        let mut checks = interval(LANE_CHECK_INTERVAL);
+        // A pause of this process does not count towards the gap.
+        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            checks.tick().await;
+            if self.peers.is_connected(node) {
+                gap = LANE_TIMEOUT;
+                continue;
+            }
+            gap += LANE_CHECK_INTERVAL;
+            if gap >= node_timeout + GAP_TIMEOUT
+                && timeout(PING_TIMEOUT, trunk.flush()).await.is_err()
+            {
+                return;
+            }
+        }
     }
 }
 
