@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -144,6 +145,26 @@ def test_a_reconnect_and_an_http_publish_wait_for_the_restoration(scene, readers
         connecting.result()
         assert publishing.result()["routed"]
     assert (watcher.payloads(1), queued_count) == ([b"last"], accepted)
+
+
+def test_an_operator_does_not_miss_detached_clients(scene, readers, tmp_path):
+    def names():
+        return [one["name"] for one in scene.third.api("GET", "vhosts/%2F/connections")]
+
+    def status(method, path):
+        return scene.third.api().request(method, path).status
+
+    path = "connections/" + quote(next(one for one in names() if f":{readers[0].sock.getsockname()[1]} " in one))
+    hold = tmp_path / "restoration"
+    hold.touch()
+    scene.move(scene.third)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(status, ["GET", "DELETE"], ["vhosts/%2F/connections", path])) == [503, 503]
+    hold.unlink()
+    until(lambda: status("GET", "vhosts/%2F/connections") == 200)
+    assert len(names()) == CLIENTS
+    assert status("DELETE", path) == 204
+    readers[0].closed()
 
 
 def test_a_crash_during_the_restoration(scene, readers, tmp_path):

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::http::HeaderMap;
 use menzil_base::{host, log, tls};
@@ -12,6 +13,7 @@ use menzil_model::text_of;
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
 use menzil_node::monitoring::views;
+use tokio::time::{Instant, sleep};
 
 use crate::definitions::table_to_json;
 use crate::history::ObjectMetrics;
@@ -22,10 +24,15 @@ use crate::http::request::read_request::{ReadRequest, extend_object, or_not_foun
 use crate::http::response::list::ListItem;
 use crate::http::response::rates::Rates;
 
+/// How long a request waits for the idle clients of a planned change of leader.
+const RESTORATION_TIMEOUT: Duration = Duration::from_secs(10);
+const RESTORATION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Lists connections. Users without the `monitoring` tag see only their own.
 #[cfg_attr(test, utoipa::path(get, path = "/api/connections", tag = "connections",
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
+    await_detached_clients(&request).await?;
     request
         .respond_with(|request, rates| list_response(request, rates, visible_connections(request)))
         .await
@@ -42,6 +49,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
+    await_detached_clients(&request).await?;
     request
         .respond_with(move |request, rates| {
             list_response(request, rates, user_connections(request, &user))
@@ -71,6 +79,13 @@ pub(crate) async fn close(
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Reply {
+    let is_moving = request
+        .shards
+        .iter()
+        .any(|shard| shard.detached_count() > 0);
+    if is_moving && find(&request, &name).is_err() {
+        await_detached_clients(&request).await?;
+    }
     request
         .respond_with(move |request, _| {
             let connection = find(request, &name)?;
@@ -95,6 +110,10 @@ pub(crate) async fn close_of_user(
         request.caller.has_tag(Tag::Administrator) || request.caller.name() == user,
         ACCESS_DENIED,
     )?;
+    // An administrator's request reaches detached clients through their relays.
+    if !request.caller.has_tag(Tag::Administrator) {
+        await_detached_clients(&request).await?;
+    }
     request
         .respond_with(move |request, _| {
             // This node relays some clients to the leader of their virtual host. Relayed clients
@@ -110,6 +129,29 @@ pub(crate) async fn close_of_user(
             close_all(&request.caller, user_connections(request, &user), &headers)
         })
         .await
+}
+
+/// Waits until the idle clients that a move has detached are restored, because until then they can
+/// be neither listed nor closed. A live stream does not wait, because it repeats its request.
+async fn await_detached_clients(request: &ReadRequest) -> Result<(), ApiError> {
+    if request.live_request.is_some() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + RESTORATION_TIMEOUT;
+    while let Some(shard) = request
+        .shards
+        .iter()
+        .find(|shard| shard.detached_count() > 0)
+    {
+        if shard.commit_progress.has_ended() || Instant::now() >= deadline {
+            return Err(ApiError::unavailable(format_args!(
+                "the connections of vhost '{}' are moving to another leader; try again",
+                shard.name
+            )));
+        }
+        sleep(RESTORATION_CHECK_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Writes the audit record of a close. Every node gets the request, but only the node that has the

@@ -27,7 +27,7 @@ pub(crate) struct ReadRequest {
     /// The virtual host that the path names, or else all that are visible to the caller.
     pub(crate) shards: Vec<Arc<ShardDriver>>,
     /// Set if `/api/live` repeats the request, which may then use a shared snapshot of the queues.
-    live_request: Option<LiveRequest>,
+    pub(crate) live_request: Option<LiveRequest>,
 }
 
 impl FromRequestParts<Admin> for ReadRequest {

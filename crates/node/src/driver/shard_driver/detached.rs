@@ -26,7 +26,8 @@ pub(super) struct Detachments {
 }
 
 impl ShardDriver {
-    pub(crate) fn detached_count(&self) -> usize {
+    /// The number of clients that have yet to be restored.
+    pub fn detached_count(&self) -> usize {
         self.detachments.clients.lock().len()
     }
 
