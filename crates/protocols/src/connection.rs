@@ -52,7 +52,7 @@ use self::events::{Event, Events};
 pub(crate) use batch::{LazyBatch, PermissionResult};
 pub(crate) use blocked::{CloseCause, enable_keepalive};
 pub(crate) use boundary::{FrameTracker, read_big_endian};
-pub(crate) use closing::take_control_message;
+pub(crate) use closing::{await_earlier_input, take_control_message};
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, FramedState, WaitReason};
 pub(crate) use handler::{ConnectionEnd, Handler, Logger, ServerClose};
@@ -224,6 +224,7 @@ impl<H: Handler> Task<H> {
         }
         self.handler.leave_shard();
         let state = self.handler.state();
+        drop(state.connection.take_takeover_request());
         suspension::await_last_commit(&state.node, &state.connection).await;
 
         if let Some(tunnel) = self.handler.state().tunnel.take() {
@@ -344,6 +345,8 @@ impl<H: Handler> Task<H> {
             }
         }
 
+        // A takeover must not wait for the last output.
+        drop(closing);
         // A registered waiter would take a notification that the closing steps wait for.
         events.unregister();
         let end = self.handler.state().end_reason.take();
@@ -388,7 +391,7 @@ impl<H: Handler> Task<H> {
     fn on_notification(&mut self, closing: &mut Option<Box<OrderlyClose>>) {
         if closing.is_none() && !self.handler.awaits_close_reply() {
             *closing = OrderlyClose::begin(self.handler.state());
-            if closing.is_some() {
+            if closing.as_deref().is_some_and(OrderlyClose::is_final) {
                 self.handler.disable_rate_limits();
             }
         }

@@ -135,6 +135,8 @@ struct Notices {
     close_reason: Option<Box<str>>,
     /// The leader is about to change, and the connection cannot follow.
     closes_for_transfer: bool,
+    /// Another connection takes over the MQTT session once this sender is dropped.
+    takeover_request: Option<tokio::sync::oneshot::Sender<()>>,
     move_request: Option<StopRequest>,
     detach_request: Option<DetachRequest>,
     /// The answer to a detach request, until the connection's task has ended.

@@ -404,4 +404,17 @@ impl ShardDriver {
         let mut log = node.log.shard_log(self.id, &self.commit_progress);
         self.state.lock().shard.stop(&mut log);
     }
+
+    /// Tells the connection of an MQTT session, if it has one, that another is about to replace it.
+    /// The receiver completes when that connection has executed its arrived input or has left.
+    pub fn announce_takeover(
+        &self,
+        client_id: &[u8],
+    ) -> Option<tokio::sync::oneshot::Receiver<()>> {
+        // The lock keeps the connection from leaving before it has the request.
+        let state = self.state.lock();
+        let session = state.shard.session_id(client_id)?;
+        let id = state.shard.session_client(session)?.connection?;
+        Some(state.connections.get(&id)?.announce_takeover())
+    }
 }

@@ -5,6 +5,9 @@
 //! 2. It leaves its *shard*, the state of its virtual host.
 //! 3. It sends the confirms of what it has executed, and then the protocol's last frame.
 //!
+//! Before an MQTT session is taken over, its connection performs only the first step. The shard
+//! then ends it, unless the new connection is refused.
+//!
 //! Invariants: the arrived input passes through the ordinary loop, with its permission checks and
 //! flow control. Each wait has a limit, and output whose commit is unknown is never sent.
 //!
@@ -21,7 +24,9 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::feature_level;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{
@@ -30,6 +35,9 @@ use super::{
 
 /// How long the last frame waits for the commits of earlier output.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the takeover of an MQTT session waits for the input of the earlier connection.
+const TAKEOVER_TIMEOUT_MS: u64 = 2000;
 
 /// How often a closing connection checks its input, because part of a TLS record causes no event.
 pub(super) const CHECK_INTERVAL_MS: u64 = 20;
@@ -48,6 +56,10 @@ enum Cause {
     Operator(Box<str>),
     /// The virtual host gets another leader, and the connection cannot follow it.
     Transfer(String),
+    /// Another connection takes over the MQTT session once the request is dropped.
+    Takeover {
+        _request: oneshot::Sender<()>,
+    },
 }
 
 impl OrderlyClose {
@@ -60,7 +72,7 @@ impl OrderlyClose {
         } else if state.connection.is_closing_for_transfer() {
             Cause::Transfer(lost_leader_text(&state.connection.shard()?.name))
         } else {
-            return None;
+            return Self::begin_takeover(state);
         };
         // Tell the shard that the broker causes this close, so that no delivery counts as failed.
         state.interrupt();
@@ -71,6 +83,24 @@ impl OrderlyClose {
             input,
             awaits_entry_node: request_flush(state),
         }))
+    }
+
+    fn begin_takeover<R>(state: &ConnectionState<R>) -> Option<Box<Self>> {
+        let request = state.connection.take_takeover_request()?;
+        // A stalled connection must not delay the client that replaces it.
+        if state.is_outbox_full() || state.is_entry_node_silent() {
+            return None;
+        }
+        Some(Box::new(Self {
+            cause: Cause::Takeover { _request: request },
+            input: RemainingInput::new(state, TAKEOVER_TIMEOUT_MS),
+            awaits_entry_node: request_flush(state),
+        }))
+    }
+
+    /// Whether the connection is certain to end. Otherwise, its limits must stay in force.
+    pub(super) fn is_final(&self) -> bool {
+        !matches!(self.cause, Cause::Takeover { .. })
     }
 
     /// Extends the arrived input once the entry node has sent its part, or can send no more.
@@ -99,7 +129,9 @@ impl OrderlyClose {
             self.check_entry_node(state);
         }
         let connection = &state.connection;
-        if let Some(shard) = connection.shard() {
+        if self.is_final()
+            && let Some(shard) = connection.shard()
+        {
             shard.publisher_pause.exempt(connection.id);
         }
         let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
@@ -110,15 +142,18 @@ impl OrderlyClose {
 
     /// Starts the protocol's closing handshake.
     pub(super) fn complete(&self, handler: &mut impl Handler) {
+        let cause = match &self.cause {
+            Cause::Node(cause) => *cause,
+            Cause::Operator(reason) => ServerClose::Operator(reason),
+            Cause::Transfer(text) => ServerClose::Transfer(text),
+            // Another close may have been requested meanwhile.
+            Cause::Takeover { .. } => return handler.state().connection.wake.notify_one(),
+        };
         if self.input.has_timed_out(handler.state()) && !self.is_input_executed(handler) {
             log_input_timeout(handler.state());
         }
         apply_refusals(handler);
-        handler.close(match &self.cause {
-            Cause::Node(cause) => *cause,
-            Cause::Operator(reason) => ServerClose::Operator(reason),
-            Cause::Transfer(text) => ServerClose::Transfer(text),
-        });
+        handler.close(cause);
     }
 
     fn is_input_executed(&self, handler: &mut impl Handler) -> bool {
@@ -175,6 +210,14 @@ impl RemainingInput {
 
     pub(super) fn has_timed_out<R>(&self, state: &ConnectionState<R>) -> bool {
         state.now_ms() >= self.deadline_ms
+    }
+}
+
+/// Waits until the earlier connection of an MQTT client has executed its arrived input. A takeover
+/// would discard that input, and publish the will of a client that has sent DISCONNECT.
+pub(crate) async fn await_earlier_input(shard: &ShardDriver, client_id: &[u8]) {
+    if let Some(executed) = shard.announce_takeover(client_id) {
+        let _ = timeout(Duration::from_millis(TAKEOVER_TIMEOUT_MS), executed).await;
     }
 }
 

@@ -251,8 +251,12 @@ async fn pause_entry_node(connection: &ConnectionHandle, substream: &Substream) 
     substream.send_control(&TunnelMessage::Pause.encode());
     while let Some(bytes) = substream.recv_control().await {
         let answer = TunnelMessage::decode(&bytes);
-        // `Closing` only announces that the entry node has begun to close the client.
-        if answer == Some(TunnelMessage::Closing) {
+        // `Closing` only announces that the entry node has begun to close the client. `Flushed` is
+        // a late answer for a takeover that has not happened.
+        if matches!(
+            answer,
+            Some(TunnelMessage::Closing | TunnelMessage::Flushed)
+        ) {
             continue;
         }
         if answer == Some(TunnelMessage::Interrupt) {

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import socket
 
 import pytest
 
@@ -59,6 +60,22 @@ def test_many_clients_share_sockets_and_slow_ones_delay_no_other(cluster, cleanu
         client.ping()
     for conn in slow:
         assert all(conn.expect(1, "basic.deliver", timeout=WAIT_SECONDS).body == body for _ in range(12))
+
+
+@pytest.mark.parametrize("is_tunnelled", [False, True])
+def test_a_reconnect_does_not_overtake_the_input_of_the_earlier_connection(cluster, cleanup, is_tunnelled):
+    node = cluster.followers()[0] if is_tunnelled else cluster.leader()
+    watcher = mqtt(node, cleanup)
+    watcher.subscribe(("readings", 0))
+    payloads = [b"%d" % number for number in range(100)]
+    for payload in payloads:
+        device = rawmqtt.Client.connect(*node.address("mqtt"), "device", will=("readings", b"will", 0, False))
+        device.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        device.publish("unread", bytes(20_000), 0)
+        device.publish("readings", payload, 0)
+        device.send(rawmqtt.DISCONNECT << 4)
+        device.abort()
+    assert watcher.payloads(len(payloads)) == payloads
 
 
 def test_a_drain_sends_mqtt_clients_to_other_nodes_and_stream_clients_to_the_new_leader(cluster, cleanup):

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::config::Protocol;
 use menzil_base::trunk::Substream;
+use tokio::sync::oneshot;
 
 use super::{ConnectionHandle, Resumption};
 use crate::driver::Node;
@@ -36,6 +37,18 @@ impl ConnectionHandle {
         notices
             .as_ref()
             .is_some_and(|notices| notices.closes_for_transfer)
+    }
+
+    /// Asks the connection's task to execute its arrived input, and then to drop the sender.
+    pub(crate) fn announce_takeover(&self) -> oneshot::Receiver<()> {
+        let (request, reply) = oneshot::channel();
+        self.notices.lock().get_or_insert_default().takeover_request = Some(request);
+        self.wake.notify_one();
+        reply
+    }
+
+    pub fn take_takeover_request(&self) -> Option<oneshot::Sender<()>> {
+        self.notices.lock().as_mut()?.takeover_request.take()
     }
 
     /// The bytes that have arrived and are not read yet. The kernel is asked, because the runtime

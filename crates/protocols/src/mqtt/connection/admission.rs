@@ -181,6 +181,9 @@ impl Connection {
             if !self.route_here(&vhost).await {
                 return None;
             }
+            if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
+                connection::await_earlier_input(&shard, &login.client_id).await;
+            }
             if let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await {
                 if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
                     self.restart_expiry_if_refused(&shard, identity);
