@@ -6,6 +6,8 @@
 //! Invariants:
 //! - The writer ID changes if the directory is copied, or its encryption key or member ID changes.
 //! - A process records its run in the file before it writes an object.
+//! - It records each log object and base before their upload. A snapshot of the volume has the
+//!   same runs, so only this shows that it is outdated if the later objects cannot be read.
 
 use std::fs;
 use std::io;
@@ -17,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::history::HistoryFile;
-use crate::names::{is_writer_id, new_writer_id};
+use crate::names::{BaseName, LogPosition, is_writer_id, new_writer_id};
 use crate::target::write_json;
 
 const FILE: &str = "backup-writer";
@@ -31,6 +33,8 @@ pub(crate) struct Identity {
     owner: String,
     /// The runs of the last processes that may have written objects, oldest first.
     runs: Vec<u64>,
+    /// `None` if release 0.3.0 wrote the file.
+    pub(crate) begun: Option<BegunUploads>,
     /// Whether a base (a full copy of the data) has been uploaded. If it has, and the store lists
     /// no base, the store has lost the backup.
     pub(crate) has_base: bool,
@@ -49,6 +53,23 @@ pub(crate) struct PreviousIdentity {
     pub(crate) is_same_directory: bool,
     pub(crate) is_encrypted: bool,
     pub(crate) runs: Vec<u64>,
+    pub(crate) begun: Option<BegunUploads>,
+}
+
+/// The last uploads that a data directory has begun.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct BegunUploads {
+    /// The position after the last log object.
+    log_end: LogPosition,
+    /// The number of the last base.
+    base: u64,
+}
+
+impl BegunUploads {
+    /// Whether a backup with these bases and this end of its log has no later object.
+    pub(crate) fn covers(self, bases: &[BaseName], log_end: LogPosition) -> bool {
+        log_end <= self.log_end && bases.last().is_none_or(|base| base.number <= self.base)
+    }
 }
 
 /// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after
@@ -61,6 +82,7 @@ pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
             is_encrypted: previous.is_encrypted,
             is_repaired: true,
             runs: previous.runs,
+            begun: previous.begun,
             // The repaired journal may use their batch numbers again.
             starts: Vec::new(),
             ..HistoryFile::load(data_dir).unwrap_or_default()
@@ -111,6 +133,7 @@ impl Identity {
                 .is_some_and(|fingerprint| !fingerprint.is_empty()),
             id: self.id,
             runs: self.runs,
+            begun: self.begun,
         }
     }
 
@@ -122,6 +145,7 @@ impl Identity {
     pub(crate) fn assign_new_id(&mut self) {
         self.id = new_writer_id();
         self.runs = Vec::new();
+        self.begun = None;
         self.has_base = false;
     }
 
@@ -144,6 +168,16 @@ impl Identity {
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
         self.previous = None;
         self.store()
+    }
+
+    /// Records that the store may have the log before `log_end`, and `base`. The run must have
+    /// been recorded. If the write fails, the next start may begin a separate backup.
+    pub(crate) fn record_begun(&mut self, log_end: LogPosition, base: Option<BaseName>) {
+        let begun = self.begun.get_or_insert_default();
+        begun.log_end = begun.log_end.max(log_end);
+        begun.base = begun.base.max(base.map_or(0, |base| base.number));
+        // A write in place needs one sync, and usually changes no metadata.
+        let _ = self.overwrite().or_else(|_| self.store());
     }
 
     /// Replaces the file atomically, or overwrites it in place if that fails.

@@ -11,6 +11,7 @@ use super::{Account, History, Origin, Predecessor, Summary};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::State;
+use crate::identity::BegunUploads;
 use crate::target::write_json;
 
 const FILE: &str = "backup-history";
@@ -34,6 +35,8 @@ pub(crate) struct HistoryFile {
     pub(crate) is_repaired: bool,
     /// The runs of the writer, if a repair or another key has ended it.
     pub(crate) runs: Vec<u64>,
+    /// The last uploads of those runs.
+    pub(crate) begun: Option<BegunUploads>,
     /// The batches that each of the last starts has written, oldest first.
     pub(crate) starts: Vec<Range<u64>>,
     /// The time up to which the server or its restore found all other histories replaced, or 0.
@@ -95,7 +98,6 @@ impl Descent {
             self.0.depth = self.0.depth.max(history.depth + 1);
             if history.error.is_some() {
                 let account = self.0.others.entry(history.id.clone()).or_default();
-                account.end_ms = history.time_ms;
                 account.depth = self.0.depth;
             }
             for (id, account) in &history.accounts {
@@ -116,6 +118,10 @@ impl Descent {
                     .or_default()
                     .merge(&given_up);
             }
+        }
+        // This comes after the merges, because another history may know only an earlier end.
+        for (id, end_ms) in histories.iter().flat_map(|history| &history.unknown_ends) {
+            self.0.others.entry(id.clone()).or_default().end_ms = *end_ms;
         }
         // A history that no other one continues is reachable only through its own account.
         let is_last = |one: &&Summary| {

@@ -212,6 +212,9 @@ impl Jobs {
             // of the log, so that no data falls between the base and the next log object.
             let base = uploader.node.journal.start_base_backup()?;
             let upload = self.begin_base(uploader, log, is_cancelled);
+            reporter
+                .identity
+                .record_begun(log.position, Some(upload.name));
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
                 Outcome::Base(
                     upload

@@ -381,6 +381,7 @@ impl<'a> LogUploader<'a> {
         self.buffer.extend_from_slice(&length.to_be_bytes());
         let effort = self.effort(tail);
         self.uploader.archive.seal(&key, &mut self.buffer, effort)?;
+        reporter.identity.record_begun(self.position.next(), None);
         let bytes = self.put_with_retries(&key, tail, reporter)?;
 
         self.uploader

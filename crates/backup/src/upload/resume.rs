@@ -9,7 +9,7 @@
 //! | A log that the journal continues | Its next object |
 //! | Only the backup from which the directory was restored | A log that begins at that point, and a base |
 //! | A log whose continuation was reclaimed, or a lost, damaged or refused end | A new generation and base |
-//! | No base any more, objects of an unknown run, or a log that the journal lacks | A new ID |
+//! | No base any more, objects that this directory did not upload, or a log that the journal lacks | A new ID |
 
 use menzil_base::clock::system_ms;
 use menzil_base::{host, log};
@@ -22,16 +22,13 @@ use super::reporter::Reporter;
 use super::{Tail, Uploader};
 use crate::error::Error;
 use crate::format::State;
-use crate::history::HistoryFile;
 use crate::identity::Identity;
 use crate::names::{BaseName, LOG_START, LogName, LogPosition};
-use crate::survey::{CLOCK_JUMP_MS, Logs, without_forks};
+use crate::survey::{Logs, without_forks};
 use crate::verify::is_damage;
 
 /// The maximum number of log objects that are tried in the search for a readable one.
 const UNREADABLE_LOGS_MAX: usize = 16;
-/// How much later than its history file a directory's log can end. The file is written every minute.
-const UNRECORDED_MS_MAX: u64 = 60_000 + CLOCK_JUMP_MS;
 
 /// A backup's newest objects.
 #[derive(Default)]
@@ -105,6 +102,9 @@ pub(super) fn resume_upload<'a>(
     let id = reporter.identity.id.clone();
     state.history = Some(reporter.history.connect(&id, &state.mark)?);
     reporter.identity.record_run(run, newest.last_run())?;
+    reporter
+        .identity
+        .record_begun(position, newest.bases.last().copied());
     let bytes_since_base = newest.logs.iter().map(|(_, bytes)| bytes).sum();
     inventory.lock().connect(&id, &newest.bases, position);
     let jobs = Jobs::new(newest.bases, position.generation, bytes_since_base);
@@ -148,7 +148,7 @@ fn read_or_replace_backup(
 }
 
 /// Moves `tail` to the end of the log, if that end is known. Returns whether the backup matches
-/// this data directory: the newest objects must come from known runs, and the journal must have the
+/// this data directory: it must have uploaded the newest objects, and the journal must have the
 /// position at which the log ends.
 fn resume_tail(
     uploader: &Uploader<'_>,
@@ -158,7 +158,11 @@ fn resume_tail(
     reporter: &Reporter<'_>,
 ) -> Result<bool, Error> {
     let is_known_run = |run| reporter.identity.contains_run(run);
-    if !newest.newest_runs().into_iter().all(is_known_run) {
+    let is_outdated = reporter
+        .identity
+        .begun
+        .is_some_and(|begun| !begun.covers(&newest.bases, newest.next_position()));
+    if is_outdated || !newest.newest_runs().into_iter().all(is_known_run) {
         return Ok(false);
     }
     match last_state {
@@ -322,15 +326,11 @@ impl NewestObjects {
         id: &str,
     ) -> Result<bool, Error> {
         let Uploader { node, archive, .. } = *uploader;
-        let mut refused_ms = 0;
         for (log, _) in self.logs.iter().rev().take(UNREADABLE_LOGS_MAX) {
             match archive.get_log(id, log, &mut Vec::new()) {
                 Ok(entry) => return Ok(node.journal.tail().resume(entry.state.mark)?),
                 Err(error) if !is_given_up(uploader, &error) => return Err(error),
-                Err(Error::Store(_)) => {
-                    uploader.monitor.inventory.lock().forbid_reuse();
-                    refused_ms = refused_ms.max(log.time_ms);
-                }
+                Err(Error::Store(_)) => uploader.monitor.inventory.lock().forbid_reuse(),
                 Err(_) => {}
             }
         }
@@ -344,9 +344,7 @@ impl NewestObjects {
                 Ok(_) | Err(_) => {}
             }
         }
-        // Refused objects may be intact, and only their keys show how recent they are.
-        Ok(HistoryFile::load(&node.settings.data_dir)
-            .is_none_or(|file| refused_ms <= file.state.time_ms + UNRECORDED_MS_MAX))
+        Ok(true)
     }
 
     /// The state at the end of the log. `None` if the log is empty, unreadable or has a gap.

@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::format::{ClusterState, Continuation, State};
 use crate::history::{Descent, History, HistoryFile, Origin, Start, Summary};
 use crate::identity::Identity;
-use crate::survey::{CLOCK_JUMP_MS, Writer, read_writers};
+use crate::survey::{Writer, read_writers};
 
 /// The file that records that the store lost this directory's backup, until an operator deletes it.
 pub const VANISHED_FILE: &str = "backup-vanished";
@@ -128,6 +128,7 @@ impl<'a> HistoryTracker<'a> {
         if let Some(previous) = previous {
             file.is_encrypted |= previous.is_encrypted;
             file.runs.clone_from(&previous.runs);
+            file.begun = previous.begun;
         }
         let mut history = file.state.history.clone().unwrap_or_default();
         let mut mark = file.state.mark.clone();
@@ -343,13 +344,12 @@ impl<'a> HistoryTracker<'a> {
     /// Whether this directory has uploaded the newest object of `old`, as far as its key shows.
     /// Otherwise the directory is an outdated copy or snapshot.
     fn has_written_end_of(&self, old: &Writer) -> bool {
-        let recorded = &self.file.state;
-        let later_ms = old
-            .written_ms
-            .saturating_sub(recorded.time_ms + CLOCK_JUMP_MS);
         old.last_run()
             .is_some_and(|run| self.file.runs.contains(&run))
-            && (recorded.history.is_none() || Duration::from_millis(later_ms) <= STORE_EVERY)
+            && self
+                .file
+                .begun
+                .is_none_or(|begun| begun.covers(&old.bases, old.log_end()))
     }
 
     /// Records the end of the writers that have another key or have lost their bases, and that have

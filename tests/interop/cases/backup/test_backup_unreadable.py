@@ -76,6 +76,8 @@ def test_a_rolled_back_directory_does_not_take_over_an_unreadable_log(site, stor
     save(node, b"1")
     old_id = status(node)["id"]
     node.kill()
+    writer = node.data / "backup-writer"
+    begun = json.loads(writer.read_text())["begun"]
     # A snapshot of a running server knows the process that wrote the later objects.
     snapshot = {path: path.read_bytes() for path in node.data.rglob("*")
                 if path.is_file() and path.name != "backup-writer"}
@@ -96,8 +98,6 @@ def test_a_rolled_back_directory_does_not_take_over_an_unreadable_log(site, stor
         store.put(logs[-1], store.get(logs[-1])[:-1])
     else:
         refuse(store, store.sizes(), KMS)
-        history = json.loads((node.data / "backup-history").read_text())
-        history["state"]["time_ms"] -= 3_600_000
-        (node.data / "backup-history").write_text(json.dumps(history))
+        writer.write_text(json.dumps(json.loads(writer.read_text()) | {"begun": begun}))
     node.start()
     assert until(lambda: status(node)["id"], "the backup to start") != old_id
