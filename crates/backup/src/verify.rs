@@ -12,6 +12,7 @@
 mod compare;
 mod inventory;
 mod read;
+mod recheck;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,8 @@ pub struct Verification {
     pub verified_ms: Option<u64>,
     /// The newest restore point whose objects have all been read back.
     pub read_back_ms: Option<u64>,
+    /// None of those objects was last read before this time.
+    pub read_since_ms: Option<u64>,
     /// The damage in the newest base or its log, until a new base has repaired it.
     pub damage: Option<String>,
     /// The damage that affects only earlier restore points, until those expire.

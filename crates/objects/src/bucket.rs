@@ -4,7 +4,7 @@
 //! 200. That must not look like an empty bucket or a completed upload, so each operation also
 //! checks that the response has the form that S3 uses.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64ct::{Base64, Encoding as _};
 use jiff::Timestamp;
@@ -15,7 +15,7 @@ use ureq::http::Method;
 use crate::credentials::{CredentialsProvider, ResolvedCredentials};
 use crate::environment::{Environment, regional_endpoint};
 use crate::http::{Client, Content, TextResponse};
-use crate::{Error, ErrorKind, options, xml};
+use crate::{Error, ErrorKind, Metadata, options, xml};
 
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
 /// A larger difference from the store's clock is reported as the cause of a refusal.
@@ -36,8 +36,8 @@ pub(crate) struct Bucket {
 
 /// One page of a listing.
 pub(crate) struct Page {
-    /// Keys below the store's prefix, and their sizes.
-    pub(crate) entries: Vec<(String, u64)>,
+    /// Keys below the store's prefix, and their metadata.
+    pub(crate) entries: Vec<(String, Metadata)>,
     directories: Vec<String>,
     /// The continuation token, unless this is the last page.
     pub(crate) continuation_token: Option<String>,
@@ -141,6 +141,27 @@ impl Bucket {
         // Without `s3:ListBucket`, S3 answers 403 for a missing key, so the error names both
         // permissions.
         Err(self.response_error(&response, &resolved, "s3:GetObject and s3:ListBucket"))
+    }
+
+    pub(crate) fn probe(&self, key: &str, timeout: Duration) -> Result<(), Error> {
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
+        let key = self.full_key(key);
+        let url = self
+            .signer
+            .get_object(Some(&resolved.credentials), &key)
+            .sign(SIGNATURE_LIFETIME);
+        let response =
+            self.client
+                .send_with_range(&Method::GET, &url, None, Some("bytes=0-0"), timeout)?;
+        // A store that ignores the range sends the whole object, which is left unread.
+        if response.status() == 200 {
+            return Ok(());
+        }
+        let response = self.client.read_text(response)?;
+        if response.status() == 206 {
+            return Ok(());
+        }
+        Err(self.response_error(&response, &resolved, "s3:GetObject"))
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
@@ -307,8 +328,11 @@ impl Bucket {
         let mut entries = Vec::new();
         for element in xml::elements(document, "Contents") {
             let key = self.relative_key(element, "Key")?;
-            let size = xml::text(element, "Size")?.parse().ok()?;
-            entries.push((key, size));
+            let bytes = xml::text(element, "Size")?.parse().ok()?;
+            let modified = xml::text(element, "LastModified")
+                .and_then(|text| text.parse::<Timestamp>().ok())
+                .and_then(|time| UNIX_EPOCH.checked_add(time.as_duration().try_into().ok()?));
+            entries.push((key, Metadata { bytes, modified }));
         }
 
         let mut directories = Vec::new();
@@ -352,6 +376,9 @@ impl Bucket {
         let mut error = response.to_error(&advice, &secrets);
         error.is_object_unreadable = response.error_code() == "InvalidObjectState";
         error.is_kms_failure = advice == CHECK_KMS;
+        error.is_download_denied = permission.starts_with("s3:GetObject")
+            && response.error_code() == "AccessDenied"
+            && advice_on_feature("", &response.message()).is_none();
         if is_expiry(&response.error_code()) && self.provider.discard_expired() {
             error.kind = ErrorKind::Unavailable;
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::{Error, ErrorKind, is_key, read_limited};
+use crate::{Error, ErrorKind, Metadata, is_key, read_limited};
 
 const TEMPORARY_PREFIX: &str = ".menzil-upload-";
 /// A temporary file that was not written to for this long is removed.
@@ -111,7 +111,7 @@ impl Directory {
         &self,
         prefix: &str,
         after: &mut String,
-        each: &mut dyn FnMut(&str, u64) -> bool,
+        each: &mut dyn FnMut(&str, Metadata) -> bool,
     ) -> Result<(), Error> {
         // This is a stack with the smallest key on top. The keys of directories end with a slash.
         let mut pending = self.children(prefix)?;
@@ -124,7 +124,11 @@ impl Directory {
             } else if key > *after {
                 match fs::metadata(self.root.join(&key)) {
                     Ok(file) => {
-                        if !each(&key, file.len()) {
+                        let metadata = Metadata {
+                            bytes: file.len(),
+                            modified: file.modified().ok(),
+                        };
+                        if !each(&key, metadata) {
                             break;
                         }
                     }

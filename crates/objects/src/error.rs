@@ -15,6 +15,9 @@ pub struct Error {
     pub is_object_unreadable: bool,
     /// Whether the store cannot use a KMS key. Other objects may have another key.
     pub is_kms_failure: bool,
+    /// Whether a download was denied despite valid credentials. Other objects may have another
+    /// owner or policy.
+    pub is_download_denied: bool,
     /// Whether the endpoint has never answered this process.
     pub(crate) is_first_contact: bool,
     text: String,
@@ -41,6 +44,7 @@ impl Error {
             retry_after: Duration::ZERO,
             is_object_unreadable: false,
             is_kms_failure: false,
+            is_download_denied: false,
             is_first_contact: false,
             text,
         }

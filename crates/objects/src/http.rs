@@ -124,8 +124,23 @@ impl Client {
         content: Option<Content<'_>>,
         timeout: Duration,
     ) -> Result<Response<Body>, Error> {
+        self.send_with_range(method, url, content, None, timeout)
+    }
+
+    /// As [`Self::send`], with the value of a `Range` header.
+    pub(crate) fn send_with_range(
+        &self,
+        method: &Method,
+        url: &Url,
+        content: Option<Content<'_>>,
+        range: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Response<Body>, Error> {
         let send_once = |attempt: Attempt| {
             let mut request = Request::builder().method(method).uri(url.as_str());
+            if let Some(range) = range {
+                request = request.header("range", range);
+            }
             let Some(Content {
                 media_type,
                 headers,

@@ -22,7 +22,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bucket::Bucket;
 use directory::Directory;
@@ -46,6 +46,15 @@ pub struct Store {
     backend: Backend,
     policy: Policy,
     timeout: Duration,
+}
+
+/// What a listing says about an object.
+#[derive(Clone, Copy)]
+pub struct Metadata {
+    /// The size of the object.
+    pub bytes: u64,
+    /// The time of the last change by the store's clock, if the store reports it.
+    pub modified: Option<SystemTime>,
 }
 
 #[derive(Clone)]
@@ -109,6 +118,13 @@ impl Store {
         self
     }
 
+    /// Counts the retries apart from those of earlier clones.
+    #[must_use]
+    pub fn with_separate_retries(mut self) -> Self {
+        self.policy.retries = Arc::default();
+        self
+    }
+
     /// The retries of this store and its clones.
     pub fn retries(&self) -> &Arc<Retries> {
         &self.policy.retries
@@ -137,6 +153,18 @@ impl Store {
         result.inspect_err(|_| into.clear())
     }
 
+    /// Requests the first byte of an object, to see whether the store can return the object.
+    pub fn probe(&self, key: &str) -> Result<(), Error> {
+        let result = self.run_for_key("read", key, || match &self.backend {
+            Backend::Bucket(bucket) => bucket.probe(key, self.timeout),
+            Backend::Directory(directory) => directory.get(key, 0, &mut Vec::new()),
+        });
+        match result {
+            Err(error) if error.kind == ErrorKind::TooLarge => Ok(()),
+            result => result,
+        }
+    }
+
     /// Deletes an object. A missing key is not an error.
     pub fn delete(&self, key: &str) -> Result<(), Error> {
         self.run_for_key("delete", key, || match &self.backend {
@@ -154,6 +182,18 @@ impl Store {
         prefix: &str,
         after: &str,
         each: &mut dyn FnMut(&str, u64) -> bool,
+    ) -> Result<(), Error> {
+        self.list_metadata(prefix, after, &mut |key, metadata| {
+            each(key, metadata.bytes)
+        })
+    }
+
+    /// As [`Self::list`], but also reports when each object was modified.
+    pub fn list_metadata(
+        &self,
+        prefix: &str,
+        after: &str,
+        each: &mut dyn FnMut(&str, Metadata) -> bool,
     ) -> Result<(), Error> {
         let prefix = match prefix.trim_end_matches('/') {
             "" => String::new(),
@@ -176,8 +216,8 @@ impl Store {
             let page = self.run_with_retries("list", &prefix, || {
                 bucket.list_objects(&prefix, after, token.as_deref(), self.timeout)
             })?;
-            for (key, size) in &page.entries {
-                if is_key(key) && !each(key, *size) {
+            for (key, metadata) in &page.entries {
+                if is_key(key) && !each(key, *metadata) {
                     return Ok(());
                 }
             }

@@ -10,6 +10,7 @@ use std::ops::{Bound, Range};
 use std::time::{Duration, Instant};
 
 use menzil_base::clock::system_ms;
+use menzil_objects::Metadata;
 
 use super::inventory::Verified;
 use super::record::{LogTotal, Object, first_base};
@@ -25,6 +26,9 @@ const BLOCKS_MAX: usize = 10_000;
 /// This number of objects fits into one page of a listing.
 const OLDER_LOGS_MAX: usize = 900;
 
+/// The listed objects, by key.
+pub(super) type Listing = BTreeMap<String, Metadata>;
+
 /// The positions at which the next comparison continues.
 #[derive(Default)]
 pub(super) struct Cursors {
@@ -34,6 +38,8 @@ pub(super) struct Cursors {
     /// The comparison with which that pass began.
     pass_start: Option<Verified>,
     older_log: LogPosition,
+    /// The name of the last block that was probed.
+    probed_block: String,
 }
 
 pub(super) fn run(verifier: &Verifier, interval: Duration) {
@@ -91,6 +97,7 @@ impl Connection<'_> {
         let log_range = base.log_start()..log_end;
         let logs = self.list_log(&log_range, usize::MAX)?;
         self.compare_older_log(&base, &mut cursors.older_log)?;
+        let probed = self.probe_blocks(&base, &mut cursors.probed_block);
 
         let this = Verified {
             base: base.number,
@@ -102,6 +109,10 @@ impl Connection<'_> {
             cursors.block = inventory.compare_blocks(&base, &cursors.block, &blocks);
             inventory.compare_newest_log(&log_range, &logs);
             inventory.is_log_end_lost |= manifests.is_empty() && blocks.is_empty();
+            inventory.find_modified_blocks(&manifests, &blocks);
+            if let Err(failure) = probed {
+                inventory.record_failed_probe(failure)?;
+            }
             let pass_start = *cursors.pass_start.get_or_insert(this);
             if cursors.block.is_empty() {
                 cursors.pass_start = None;
@@ -110,28 +121,26 @@ impl Connection<'_> {
                 // The first pass does not pause, because the health check fails until its end.
                 inventory.is_comparison_due = true;
             }
-        })
+            Ok(())
+        })?
     }
 
-    /// Returns the sizes, by key, of up to `count_max` objects that follow `ID/KIND/AFTER`.
-    fn list(
-        &self,
-        kind: &str,
-        after: &str,
-        count_max: usize,
-    ) -> Result<BTreeMap<String, u64>, Error> {
+    /// Lists up to `count_max` objects that follow `ID/KIND/AFTER`.
+    fn list(&self, kind: &str, after: &str, count_max: usize) -> Result<Listing, Error> {
         let after = match after {
             "" => String::new(),
             name => format!("{}/{kind}/{name}", self.id),
         };
-        let mut sizes = BTreeMap::new();
+        let prefix = format!("{}/{kind}/", self.id);
+        let mut listing = Listing::new();
         self.archive
-            .list(&self.id, kind, &after, &mut |key, bytes| {
+            .store
+            .list_metadata(&prefix, &after, &mut |key, metadata| {
                 self.inventory.lock().listed_objects += 1;
-                sizes.insert(key.to_owned(), bytes);
-                sizes.len() < count_max
+                listing.insert(key.to_owned(), metadata);
+                listing.len() < count_max
             })?;
-        Ok(sizes)
+        Ok(listing)
     }
 
     fn list_log(&self, range: &Range<LogPosition>, count_max: usize) -> Result<Logs, Error> {
@@ -151,16 +160,12 @@ impl Connection<'_> {
     }
 
     /// Reads the two newest manifests that this process has not read yet, and enters their blocks.
-    fn read_manifests(
-        &self,
-        newest: &BaseName,
-        listed: &BTreeMap<String, u64>,
-    ) -> Result<(), Error> {
+    fn read_manifests(&self, newest: &BaseName, listed: &Listing) -> Result<(), Error> {
         let unread: Vec<_> = self.with(|inventory| {
             let bases = inventory.bases.iter().rev();
             bases
                 .filter(|base| base.bytes.is_none() && base.name.number <= newest.number)
-                .filter_map(|base| Some((base.name, *listed.get(&base.name.key(&self.id))?)))
+                .filter_map(|base| Some((base.name, listed.get(&base.name.key(&self.id))?.bytes)))
                 .take(2)
                 .collect()
         })?;
@@ -220,7 +225,7 @@ impl Inventory {
         }
     }
 
-    fn compare_manifests(&mut self, newest: &BaseName, listed: &BTreeMap<String, u64>) {
+    fn compare_manifests(&mut self, newest: &BaseName, listed: &Listing) {
         let bases = self
             .bases
             .iter()
@@ -232,18 +237,13 @@ impl Inventory {
                 Object::Manifest(name),
                 &key,
                 bytes,
-                listed.get(&key).copied(),
+                listed.get(&key).map(|listed| listed.bytes),
             );
         }
     }
 
     /// Compares the blocks that follow `after`. Returns the last name if the listing is incomplete.
-    fn compare_blocks(
-        &mut self,
-        newest: &BaseName,
-        after: &str,
-        listed: &BTreeMap<String, u64>,
-    ) -> String {
+    fn compare_blocks(&mut self, newest: &BaseName, after: &str, listed: &Listing) -> String {
         let prefix = block_key(&self.record.id, "");
         let last = listed
             .keys()
@@ -262,7 +262,7 @@ impl Inventory {
                 Object::Block(name),
                 &key,
                 Some(bytes),
-                listed.get(&key).copied(),
+                listed.get(&key).map(|listed| listed.bytes),
             );
         }
         last.unwrap_or_default().to_owned()

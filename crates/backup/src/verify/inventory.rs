@@ -4,6 +4,7 @@
 //! can be mistaken for damage.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use menzil_base::clock::system_ms;
 use menzil_base::log;
@@ -27,6 +28,8 @@ pub(crate) struct Inventory {
     /// The retained bases, oldest first.
     pub(super) bases: Vec<StoredBase>,
     pub(super) blocks: BTreeMap<String, StoredBlock>,
+    /// The blocks that must be read again, because the store has modified them.
+    pub(super) modified_blocks: BTreeSet<String>,
     /// The newest log objects, with their sizes.
     pub(super) logs: BTreeMap<LogPosition, (LogName, u64)>,
     /// The names and sizes of an interrupted base's blocks that have been read back.
@@ -40,7 +43,7 @@ pub(crate) struct Inventory {
     pub(crate) is_closed: bool,
     /// Whether the store has lost the end of the log, which the uploader then cannot continue.
     pub(crate) is_log_end_lost: bool,
-    reads_back: bool,
+    pub(super) reads_back: bool,
     /// The bytes that may be read back beyond the rate. `None` unless retention waits for that.
     read_credit_bytes: Option<u64>,
 
@@ -70,6 +73,8 @@ pub(super) struct StoredBlock {
     pub(super) bytes: u64,
     /// The number of the last base that uses the block.
     pub(super) last_base: u64,
+    /// The modification time in the last listing.
+    pub(super) modified: Option<SystemTime>,
 }
 
 #[derive(Clone, Copy)]
@@ -172,6 +177,7 @@ impl Inventory {
                 let stored = StoredBlock {
                     bytes: archive.stored_bytes(block),
                     last_base: base,
+                    modified: known.and_then(|known| known.modified),
                 };
                 self.blocks.insert(block.name.clone(), stored);
             }
@@ -239,6 +245,7 @@ impl Inventory {
         let finished_ms = self.record.read.first_finished_ms;
         if finished_ms.is_some_and(|time_ms| time_ms.abs_diff(now_ms) >= READ_AGAIN_AFTER_MS) {
             self.record.read = ReadProgress::default();
+            self.read_back_ms = None;
             if let Some(base) = self.bases.last_mut() {
                 base.bytes = None;
             }
@@ -370,6 +377,7 @@ impl Inventory {
             restorable_ms: self.verified.map(|verified| verified.restorable_ms),
             verified_ms: self.verified.map(|verified| verified.at_ms),
             read_back_ms: self.read_back_ms,
+            read_since_ms: self.read_back_ms.and(self.record.read.began_ms),
             damage: summarize(&current),
             older_damage: summarize(&older),
             repairs: self.repairs,

@@ -19,6 +19,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(10);
 
 enum Unread {
     Block(String),
+    ModifiedBlock(String),
     Log(LogName),
 }
 
@@ -92,6 +93,10 @@ impl Reader {
                 let result = archive.get(&block_key(id, &name), &mut Vec::new());
                 (result, Object::Block(name))
             }
+            Unread::ModifiedBlock(name) => {
+                let result = archive.get(&block_key(id, &name), &mut Vec::new());
+                (result, Object::Block(name))
+            }
             Unread::Log(name) => {
                 advanced.log = name.position().next();
                 let result = archive.get_log(id, &name, &mut Vec::new());
@@ -102,7 +107,7 @@ impl Reader {
             match result {
                 Ok(()) => {}
                 Err(error) if is_damage(&error) => {
-                    inventory.record_damaged(object, error.to_string());
+                    inventory.record_damaged(object.clone(), error.to_string());
                     if error.is_object_refused() && inventory.is_damaged() {
                         inventory.forbid_reuse();
                     }
@@ -112,6 +117,9 @@ impl Reader {
                     self.base = None;
                     return Err(error);
                 }
+            }
+            if let Object::Block(name) = &object {
+                inventory.modified_blocks.remove(name);
             }
             // The reading may have been restarted during the download.
             if inventory.record.read == progress {
@@ -123,6 +131,10 @@ impl Reader {
 
     fn next(&mut self, inventory: &mut Inventory) -> Option<(Unread, u64)> {
         let newest = inventory.current_base()?;
+        inventory.record.read.began_ms.get_or_insert_with(system_ms);
+        if let Some((name, bytes)) = inventory.next_modified_block(&newest) {
+            return Some((Unread::ModifiedBlock(name), bytes));
+        }
         while inventory.record.read.base < newest.number {
             // The blocks of a base are known once a comparison has read its manifest.
             let mut known = inventory.bases.iter().filter(|base| base.bytes.is_some());

@@ -46,6 +46,8 @@ pub(super) struct ReadProgress {
     pub(super) block: String,
     /// The position after the last log object that was read.
     pub(super) log: LogPosition,
+    /// When the reading began.
+    pub(super) began_ms: Option<u64>,
     /// When the first base was finished, which starts the period until everything is read again.
     pub(super) first_finished_ms: Option<u64>,
 }

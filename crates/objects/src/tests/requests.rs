@@ -135,3 +135,11 @@ fn an_error_has_the_message_without_secrets_and_fitting_advice() {
         assert_fails(store.put("x", b"data"), Refused, part);
     }
 }
+
+#[test]
+fn a_probe_requests_one_byte() {
+    let mock = Mock::new();
+    mock.answer_with(206, "", "a");
+    mock.signed_store(&[]).probe("x").unwrap();
+    assert!(mock.requests()[0].contains("range: bytes=0-0\r"));
+}
