@@ -6,6 +6,9 @@
 //! The newest base from before the retention period is kept, with everything after it, because a
 //! restore to the start of that period needs it. Invariant: nothing is deleted unless that base is
 //! complete, and a manifest is deleted before its blocks.
+//!
+//! A base whose manifest cannot be deleted keeps its blocks. Once a later base has been deleted, it
+//! is *detached*, and its log expires.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +16,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::Manifest;
-use crate::names::{BaseName, LogPosition, block_key};
+use crate::names::{BaseName, LogPosition, block_key, parse_block_name};
 
 /// The maximum number of log object keys that are listed before the objects are deleted.
 const PAGE_KEYS_MAX: usize = 10_000;
+/// After this number of refusals, a run tries to delete no more manifests.
+const REFUSALS_MAX: usize = 64;
 
 /// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first. The
 /// newest base at or before `cutoff_ms` is still needed, so it is not counted.
@@ -44,6 +49,7 @@ pub(crate) fn delete_before(
     let expired: Vec<_> = bases
         .iter()
         .filter(|base| base.number < oldest_retained.number)
+        .copied()
         .collect();
 
     // If the server's document files were damaged, an older base may have the only intact copy.
@@ -63,33 +69,90 @@ pub(crate) fn delete_before(
         let what = "is missing or has the wrong size, so older bases are kept";
         return Err(Error::Damaged { key, what });
     }
-    let needed: BTreeSet<String> = manifest
-        .blocks
-        .into_iter()
-        .map(|block| block.name)
-        .collect();
-    let listed: BTreeSet<String> = sizes.into_keys().collect();
+    let mut unused: BTreeSet<String> = sizes.into_keys().collect();
+    for block in &manifest.blocks {
+        unused.remove(&block.name);
+    }
 
-    for (index, base) in expired.iter().enumerate() {
-        if let Err(error) = archive.delete(&base.key(id)) {
-            // This base stays, for example because it is locked, and so must everything that it
-            // needs. The bases before it are gone, so their objects can still be deleted.
-            if index > 0 && !error.is_temporary() {
-                delete_before(archive, id, base, is_cancelled)?;
+    let (mut remaining, refusal) = delete_manifests(archive, id, &expired)?;
+    // The bases that directly precede the retained ones stay with everything after them.
+    let mut oldest_kept = *oldest_retained;
+    while let Some(base) = remaining.pop_if(|base| base.number + 1 >= oldest_kept.number) {
+        oldest_kept = base;
+    }
+    if oldest_kept != *oldest_retained {
+        unused.retain(|name| is_uploaded_by(name, &oldest_kept));
+        remaining.push(oldest_kept);
+    }
+    for base in &remaining {
+        match read_merged_manifest(archive, id, base, &bases) {
+            Ok(manifest) => {
+                for block in &manifest.blocks {
+                    unused.remove(&block.name);
+                }
             }
-            return Err(error);
+            Err(error) if error.is_temporary() => return Err(error),
+            Err(_) => unused.retain(|name| !is_uploaded_by(name, base)),
         }
     }
-    let unused: Vec<_> = listed
-        .difference(&needed)
-        .map(|name| block_key(id, name))
-        .collect();
+
+    let unused: Vec<_> = unused.iter().map(|name| block_key(id, name)).collect();
     let deleted_blocks = archive.delete_all(&unused);
     // The last log object before the base stays, because it may be the end of the log, from which
     // the upload resumes after a restart.
-    let end = oldest_retained.log_start().saturating_previous();
+    let end = oldest_kept.log_start().saturating_previous();
     let deleted_log = delete_log_before(archive, id, end);
-    deleted_blocks.and(deleted_log)
+    refusal.map_or(deleted_blocks.and(deleted_log), Err)
+}
+
+/// Returns the number of a writer's first bases that are detached.
+pub(crate) fn count_detached_bases(
+    archive: &Archive,
+    id: &str,
+    bases: &[BaseName],
+) -> Result<usize, Error> {
+    for (index, pair) in bases.windows(2).enumerate().rev() {
+        if let [earlier, later] = pair
+            && earlier.number + 1 < later.number
+        {
+            // If the log begins earlier, the manifests in between were lost and have not expired.
+            let mut has_earlier_log = false;
+            archive.for_each_log(id, LogPosition::default(), &mut |log, _| {
+                has_earlier_log = log.position() < later.log_start().saturating_previous();
+                false
+            })?;
+            if !has_earlier_log {
+                return Ok(index + 1);
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// Deletes manifests, oldest first. Returns the bases that remain, and the store's first refusal.
+fn delete_manifests(
+    archive: &Archive,
+    id: &str,
+    bases: &[BaseName],
+) -> Result<(Vec<BaseName>, Option<Error>), Error> {
+    let mut remaining = Vec::new();
+    let mut refusal = None;
+    for base in bases {
+        if remaining.len() < REFUSALS_MAX {
+            match archive.delete(&base.key(id)) {
+                Ok(()) => continue,
+                Err(error) if error.is_temporary() => return Err(error),
+                Err(error) => refusal = refusal.or(Some(error)),
+            }
+        }
+        remaining.push(*base);
+    }
+    Ok((remaining, refusal))
+}
+
+/// Whether `base` or an earlier one has uploaded a block.
+fn is_uploaded_by(block: &str, base: &BaseName) -> bool {
+    parse_block_name(block).is_some_and(|(number, _)| number <= base.number)
 }
 
 /// Reads the manifest of `base`, and adds the blocks of any other base with the same number. An

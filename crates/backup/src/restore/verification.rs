@@ -11,6 +11,7 @@ use super::Selection;
 use crate::error::Error;
 use crate::names::{BaseName, LogName, LogPosition, block_key};
 use crate::parallel;
+use crate::retention::count_detached_bases;
 use crate::survey::{Writer, list_log_from};
 
 const THREADS: usize = 4;
@@ -105,8 +106,9 @@ impl Restore<'_> {
     ) -> Result<Vec<String>, Error> {
         let id = &writer.id;
         let mut findings = Findings::default();
-        for bases in writer
-            .bases
+        let detached = count_detached_bases(self.archive, id, &writer.bases)?;
+        let retained_bases = writer.bases.get(detached..).unwrap_or_default();
+        for bases in retained_bases
             .chunk_by(|a, b| a.generation == b.generation)
             .rev()
         {
@@ -132,16 +134,15 @@ impl Restore<'_> {
         }
         self.inform(format!(
             "checked all restore points of backup {id} (bases: {}, blocks: {}, log objects: {})",
-            writer.bases.len(),
+            retained_bases.len(),
             findings.blocks.len(),
             findings.log_objects
         ));
 
         // A running server may have deleted expired objects during the verification.
-        let oldest = self
-            .archive
-            .list_bases(id, None)?
-            .first()
+        let bases = self.archive.list_bases(id, None)?;
+        let oldest = bases
+            .get(count_detached_bases(self.archive, id, &bases)?)
             .map_or(0, |base| base.number);
         let retained = findings
             .damage
@@ -159,7 +160,7 @@ impl Restore<'_> {
         seen: &mut BTreeSet<String>,
     ) -> Result<Vec<Error>, Error> {
         let manifest = match self.archive.get_manifest(id, base) {
-            Err(error @ Error::Damaged { .. }) => return Ok(vec![error]),
+            Err(error) if error.is_object_unusable() => return Ok(vec![error]),
             manifest => manifest?,
         };
         let mut blocks = Vec::new();
@@ -182,7 +183,7 @@ impl Restore<'_> {
             .add_to_total(objects.iter().map(|(_, size)| *size));
         let mut damage = Vec::new();
         let check = |(object, _): &(T, u64), bytes: &mut Vec<u8>| match read(object, bytes) {
-            Err(error @ Error::Damaged { .. }) => Ok(Some(error)),
+            Err(error) if error.is_object_unusable() => Ok(Some(error)),
             result => result.map(|()| None),
         };
         parallel::map_ordered(objects, THREADS, check, |(_, size), error| {
