@@ -14,14 +14,14 @@ use menzil_journal::backup::{self, BackupError, Until};
 use menzil_journal::{Journal, Options, OsDisk};
 
 use crate::error::Error;
-use crate::format::Continuation;
+use crate::format::{ClusterState, Continuation};
 use crate::history::HistoryFile;
 use crate::mirror::Mirror;
 use crate::survey::restore_point_ms;
 use crate::target::{TargetDirectory, remove_directory};
 
 /// Completes the restored directory, before it is installed.
-pub type PrepareFn<'a> = &'a dyn Fn(&Path, &RestoreOutcome) -> Result<(), String>;
+pub type PrepareFn<'a> = &'a dyn Fn(&Path, &RestoreOutcome) -> Result<(), Error>;
 
 /// The result of a restore or a promotion.
 #[derive(Debug, Default)]
@@ -148,10 +148,31 @@ impl<'a> StagedRestore<'a> {
             file.state.continues = self.continuation;
             file.store(&self.directory)?;
         }
-        prepare(&self.directory, &self.outcome).map_err(Error::Other)?;
+        prepare(&self.directory, &self.outcome)?;
         self.target.install(&self.directory)?;
         Ok(self.outcome)
     }
+}
+
+/// Sets each replica in `state` to the end that it has if `mirror` is restored to `until`.
+pub(crate) fn read_replica_ends(
+    target: &TargetDirectory,
+    mirror: &Mirror,
+    until: Until,
+    state: &mut ClusterState,
+) -> Result<(), Error> {
+    let directory = StagedRestore::empty(target, mirror)?.directory;
+    let source = mirror.seal(&target.download_dir)?;
+    let disk = OsDisk::new(&directory).map_err(Error::with_path(&directory))?;
+    // If no record is cut off, the mirror's last state is already exact.
+    if restore_truncated(mirror, &source, &disk, until, &mut || Ok(()))?.is_some() {
+        let (journal, replicas) = open_replicas(&directory)?;
+        for (group, end) in &mut state.replicas {
+            *end = replicas.log_end(GroupId(*group)).unwrap_or_default();
+        }
+        journal.finish().map_err(Error::with_path(&directory))?;
+    }
+    remove_directory(&directory).map_err(Error::with_path(&directory))
 }
 
 /// Restores the journal up to `until`, and returns the time at which it then ends, in seconds since

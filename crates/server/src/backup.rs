@@ -4,7 +4,6 @@
 //! Invariant: with `restore_if_empty`, a server starts empty only if the store has answered that it
 //! has no backup. An unreachable store prevents the start.
 
-use std::fmt::Display;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -15,6 +14,12 @@ use menzil_backup::{
 };
 use menzil_base::config::Settings;
 use menzil_base::log;
+
+/// Why `restore_if_empty` cannot restore the default backup.
+enum RestoreError {
+    ClusterBackup,
+    Failed(Error),
+}
 
 /// Opens the backup's store without making a request. Returns `None` if `backup_url` is not set.
 pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
@@ -81,11 +86,11 @@ pub(crate) fn restore_if_empty(
     if !settings.restore_if_empty || !needs_restore(data_dir) {
         return Ok(false);
     }
-    restore_default_backup(settings, archive)
+    restore_default_backup(settings, archive).map_err(|error| error.describe(settings, archive))
 }
 
 /// Restores the default backup into the data directory. Returns true if there is no backup.
-fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool, String> {
+fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool, RestoreError> {
     let data_dir = &settings.data_dir;
     let restore = Restore {
         archive: &archive.with_logged_retries(),
@@ -99,16 +104,9 @@ fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool
             RestoreMessage::Progress(text) => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
-    let to_error = |reason: &dyn Display| restore_error(settings, archive, reason);
-    let selection = match restore.select(None, &restore_command(settings, archive)) {
-        Err(Error::Ambiguous(choices)) => return Err(format!("restore_if_empty: {choices}")),
-        Err(error @ Error::Unfinished { .. }) => {
-            return Err(format!(
-                "restore_if_empty: {archive}: {error}. To start empty instead, start once with `--set restore_if_empty=false`"
-            ));
-        }
-        selection => selection.map_err(|error| to_error(&error))?,
-    };
+    let selection = restore
+        .select(None, &restore_command(settings, archive))
+        .map_err(RestoreError::Failed)?;
     let Some(selection) = selection else {
         log::warn(
             "restore_if_empty found no backup; starting empty",
@@ -117,7 +115,7 @@ fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool
         return Ok(true);
     };
     if selection.is_cluster() {
-        return Err(to_error(&"the backup is of a cluster"));
+        return Err(RestoreError::ClusterBackup);
     }
 
     let receipt = Receipt {
@@ -127,11 +125,9 @@ fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool
     };
     let restored = restore
         .into_directory(&selection, data_dir, &|staged, outcome| {
-            receipt
-                .write(staged, outcome)
-                .map_err(|error| error.to_string())
+            receipt.write(staged, outcome)
         })
-        .map_err(|error| to_error(&error))?;
+        .map_err(RestoreError::Failed)?;
     for warning in &restored.warnings {
         log::warn("restore_if_empty", &[("warning", warning)]);
     }
@@ -157,13 +153,27 @@ fn belongs_to_cluster(data_dir: &Path) -> bool {
     crate::refounding::is_member(data_dir) && data_dir.join("cluster").exists()
 }
 
-/// Explains a failed restore, with the command that restores by hand.
-fn restore_error(settings: &Settings, archive: &Archive, reason: &dyn Display) -> String {
-    format!(
-        "restore_if_empty: {reason}; the server does not start empty: correct that, or add \
-         --from or --partial to `{}`",
-        restore_command(settings, archive)
-    )
+impl RestoreError {
+    /// Explains the failure, with the command that resolves it.
+    fn describe(&self, settings: &Settings, archive: &Archive) -> String {
+        let reason = match self {
+            Self::Failed(Error::Ambiguous(choices)) => {
+                return format!("restore_if_empty: {choices}");
+            }
+            Self::Failed(error @ Error::Unfinished { .. }) => {
+                return format!(
+                    "restore_if_empty: {archive}: {error}. To start empty instead, start once with `--set restore_if_empty=false`"
+                );
+            }
+            Self::Failed(error) => error.to_string(),
+            Self::ClusterBackup => "the backup is of a cluster".to_owned(),
+        };
+        format!(
+            "restore_if_empty: {reason}; the server does not start empty: correct that, or add \
+             --from or --partial to `{}`",
+            restore_command(settings, archive)
+        )
+    }
 }
 
 fn restore_command(settings: &Settings, archive: &Archive) -> String {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use menzil_admin::http::Socket;
 use menzil_admin::standby::{PromotionRequest, serve_metrics, serve_socket};
 use menzil_backup::{
-    Archive, PromotionOptions, Receipt, RestoreCause, RestoreOutcome, Standby, StandbyOptions,
-    delete_downloads, format_time, is_promoted,
+    Archive, Error, PromotionOptions, Receipt, RestoreCause, RestoreOutcome, Standby,
+    StandbyOptions, delete_downloads, format_time, is_promoted,
 };
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::{log, systemd};
@@ -143,7 +143,10 @@ async fn wait_for_promotion(
         };
         let promoted = check_ports(server_listeners)
             .await
-            .and_then(|()| promote(standby, &promotion.options, &receipt, &settings.cluster))
+            .and_then(|()| {
+                promote(standby, &promotion.options, &receipt, &settings.cluster)
+                    .map_err(|error| error.to_string())
+            })
             .inspect_err(|reason| log::warn("the promotion failed", &[("why", reason)]));
         let is_promoted = promoted.is_ok();
         // The promotion stands even if the requesting command has disconnected.
@@ -175,20 +178,16 @@ fn promote(
     options: &PromotionOptions,
     receipt: &Receipt<'_>,
     address: &str,
-) -> Result<RestoreOutcome, String> {
+) -> Result<RestoreOutcome, Error> {
     let prepare = |directory: &Path, outcome: &RestoreOutcome| {
-        receipt
-            .write(directory, outcome)
-            .map_err(|error| error.to_string())?;
+        receipt.write(directory, outcome)?;
         if !outcome.is_member {
             return Ok(());
         }
-        crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
-        crate::member::init(directory, address)
+        crate::refounding::mark_restored(directory)?;
+        crate::member::init(directory, address).map_err(Error::Other)
     };
-    let restored = standby
-        .promote(options, &prepare)
-        .map_err(|error| error.to_string())?;
+    let restored = standby.promote(options, &prepare)?;
     for warning in &restored.warnings {
         log::warn("promotion", &[("warning", warning)]);
     }

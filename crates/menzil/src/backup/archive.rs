@@ -169,8 +169,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         return Ok(());
     };
     let prepare = |staged: &Path, outcome: &RestoreOutcome| {
-        completion::prepare(arguments, data_dir, staged, outcome)
-            .map_err(|reason| reason.to_string())
+        completion::prepare(arguments, data_dir, staged, outcome).map_err(Error::from)
     };
     let restored = run_restore(&archive, until, arguments.partial, &on_message, |restore| {
         let repair = &crate::journal::repair_restored;
