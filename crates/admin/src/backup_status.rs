@@ -37,6 +37,9 @@ pub(crate) struct BackupStatus {
     verified_at: Option<u64>,
     /// The newest point whose objects have all been read back, in milliseconds since 1970.
     read_back_until: Option<u64>,
+    /// When the first of those objects may have been read, in milliseconds since 1970. Later damage
+    /// can be unknown if the store's listing does not show it.
+    read_back_since: Option<u64>,
     /// The damage in the newest base or its log, until a new base has repaired it.
     pub(crate) damage: Option<String>,
     /// The damage that affects only earlier restore points, until those expire.
@@ -53,6 +56,8 @@ pub(crate) struct BackupStatus {
     pub(crate) started_empty: bool,
     /// Why a restore would not take this backup by default. Null if it would.
     history_problem: Option<String>,
+    /// Why another backup in the store could not be compared with this one.
+    pub(crate) history_error: Option<String>,
     #[serde(skip)]
     pub(crate) rival: Option<Rival>,
 }
@@ -104,6 +109,7 @@ impl BackupStatus {
             restorable_until: status.verification.restorable_ms,
             verified_at: status.verification.verified_ms,
             read_back_until: status.verification.read_back_ms,
+            read_back_since: status.verification.read_since_ms,
             damage: status.verification.damage,
             older_damage: status.verification.older_damage,
             repairs: status.verification.repairs,
@@ -115,6 +121,7 @@ impl BackupStatus {
             history_problem: rival
                 .as_ref()
                 .map(|rival| rival.relation.describe().to_owned()),
+            history_error: monitor.histories.error().map(|error| error.to_string()),
             rival,
         }
     }

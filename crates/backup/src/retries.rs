@@ -33,6 +33,11 @@ impl Archive {
         })
     }
 
+    /// Returns a clone whose retries do not appear in the status of the backup.
+    pub(crate) fn with_separate_retries(&self) -> Self {
+        self.with_store(self.store.clone().with_separate_retries())
+    }
+
     /// Returns the error of a request that this archive or a clone is retrying now.
     pub fn retried_error(&self) -> Option<String> {
         self.store.retries().error()

@@ -16,7 +16,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::State;
 use crate::history::{Choice, Origin, Start, Summary, choose};
-use crate::survey::{Writer, read_writers};
+use crate::survey::{Writer, read_available_writers};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The shortest time between two surveys, however many checks are requested.
@@ -57,8 +57,10 @@ struct Shared {
     /// This server's writer ID and latest state.
     own: Option<(String, State)>,
     rival: Option<Rival>,
+    /// Why the last survey could not read another writer.
+    error: Option<Error>,
     replaced: Vec<Summary>,
-    /// When the last survey began that found no rival.
+    /// When the last survey began that had no error and found no rival.
     unrivalled_ms: Option<u64>,
     requested_survey: u64,
     answered_survey: u64,
@@ -83,6 +85,21 @@ impl Histories {
 
     pub fn rival(&self) -> Option<Rival> {
         self.0.lock().rival.clone()
+    }
+
+    /// Why another backup could not be compared with this server's.
+    pub fn error(&self) -> Option<Error> {
+        self.0.lock().error.clone()
+    }
+
+    fn set_error(&self, error: Option<&Error>) {
+        let previous = std::mem::replace(&mut self.0.lock().error, error.cloned());
+        if let (None, Some(error)) = (previous, error) {
+            log::warn(
+                "cannot read another backup in the store: a restore may need --from",
+                &[("why", &error.to_string())],
+            );
+        }
     }
 
     /// Returns the IDs of the histories that this server's has replaced, and that ended more than
@@ -121,7 +138,9 @@ impl Rivals {
     /// Starts the thread, which ends when `histories` is dropped. A shutdown does not wait for it.
     pub(crate) fn start(archive: &Archive, histories: &Arc<Histories>, interval: Duration) {
         let rivals = Self {
-            archive: archive.with_patience(SURVEY_PAUSE_MIN),
+            archive: archive
+                .with_patience(SURVEY_PAUSE_MIN)
+                .with_separate_retries(),
             interval,
             writers: BTreeMap::new(),
             turn: 0,
@@ -167,8 +186,10 @@ impl Rivals {
             if is_due {
                 surveyed_at = Some(Instant::now());
                 attempted_survey = request;
-                // The uploader and the verifier report the errors of the store.
-                if self.survey(&id, &state).is_err() {
+                let outcome = self.survey(&id, &state);
+                histories.set_error(outcome.as_ref().map_or_else(Some, Option::as_ref));
+                // A restore of this server's backup would fail too, so no check is answered.
+                if outcome.is_err() {
                     continue;
                 }
             }
@@ -178,19 +199,21 @@ impl Rivals {
             if is_due {
                 let mut shared = histories.0.lock();
                 shared.answered_survey = request;
-                if shared.rival.is_none() {
+                if shared.rival.is_none() && shared.error.is_none() {
                     shared.unrivalled_ms = Some(began_ms);
                 }
             }
         }
     }
 
-    fn survey(&mut self, own_id: &str, own: &State) -> Result<(), Error> {
+    /// Updates the other writers, and returns the error of one that cannot be read. Such a writer
+    /// keeps its last state, and does not hide the others.
+    fn survey(&mut self, own_id: &str, own: &State) -> Result<Option<Error>, Error> {
         let mut ids = self.archive.list_writer_ids()?;
         ids.retain(|id| id != own_id);
         self.writers.retain(|id, _| ids.contains(id));
         ids.retain(|id| !self.writers.contains_key(id));
-        let new_writers = read_writers(&self.archive, &ids)?;
+        let (new_writers, mut failure) = read_available_writers(&self.archive, &ids)?;
 
         let (members, mut others): (Vec<_>, Vec<_>) = self
             .writers
@@ -209,7 +232,7 @@ impl Rivals {
                 .take(2 * WRITERS_PER_SURVEY)
                 .chain(members)
             {
-                writer.refresh(&self.archive)?;
+                failure = writer.refresh(&self.archive).err().or(failure);
             }
         }
         self.writers.extend(
@@ -217,7 +240,17 @@ impl Rivals {
                 .into_iter()
                 .map(|writer| (writer.id.clone(), writer)),
         );
-        Ok(())
+        // A cluster's restore needs every writer, because any of them could be a member.
+        match failure {
+            Some(error) if own.cluster.is_some() && !error.is_temporary() => Err(error),
+            failure => Ok(failure.or_else(|| {
+                let mut errors = self
+                    .writers
+                    .values()
+                    .filter_map(|writer| writer.state.as_ref().err());
+                errors.find(|error| error.is_download_denied()).cloned()
+            })),
+        }
     }
 
     /// Returns this server's history, and all histories.

@@ -6,6 +6,7 @@
 //! written a log object.
 
 use std::ops::ControlFlow;
+use std::sync::OnceLock;
 
 use menzil_base::clock::system_ms;
 use menzil_journal::backup::Until;
@@ -13,7 +14,7 @@ use menzil_journal::backup::Until;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::{ClusterState, State, format_time};
-use crate::names::{BaseName, LogName, LogPosition};
+use crate::names::{BaseName, LOG_START, LogName, LogPosition};
 use crate::parallel;
 use crate::tail::Tail;
 
@@ -50,10 +51,35 @@ pub(crate) struct Writer {
 
 /// Reads the writers with these IDs from the store, and returns them newest first.
 pub(crate) fn read_writers(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
-    let mut writers = Vec::new();
-    let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
+    read_writers_with(archive, ids, &Err)
+}
+
+/// Returns the writers whose requests succeed, and the error of one of the others.
+pub(crate) fn read_available_writers(
+    archive: &Archive,
+    ids: &[String],
+) -> Result<(Vec<Writer>, Option<Error>), Error> {
+    let failure = OnceLock::new();
+    let writers = read_writers_with(archive, ids, &|error| {
+        failure.get_or_init(|| error);
+        Ok(())
+    })?;
+    Ok((writers, failure.into_inner()))
+}
+
+/// As [`read_writers`], but omits a writer if `on_error` accepts the error of its requests.
+fn read_writers_with(
+    archive: &Archive,
+    ids: &[String],
+    on_error: &(dyn Fn(Error) -> Result<(), Error> + Sync),
+) -> Result<Vec<Writer>, Error> {
+    let mut writers: Vec<Writer> = Vec::new();
+    let read = |id: &String, _: &mut Vec<u8>| match Writer::read(archive, id) {
+        Ok(writer) => Ok(Some(writer)),
+        Err(error) => on_error(error).map(|()| None),
+    };
     parallel::map_ordered(ids, SURVEY_THREADS, read, |_, writer| {
-        writers.push(writer);
+        writers.extend(writer);
         Ok(ControlFlow::Continue(()))
     })?;
     // Some stores list a directory whose objects have been deleted.
@@ -169,8 +195,10 @@ impl Writer {
 
         let logs = without_forks(logs);
         let mut tail = Tail::Whole;
-        let mut state = match last_state(archive, id, &bases, &logs, &mut tail) {
-            Err(error) if error.is_object_refused() => Err(error),
+        // A refusal ends the search, because servers and standbys keep reading a refused writer.
+        let is_damage = |error: &Error| matches!(error, Error::Damaged { .. });
+        let mut state = match last_state(archive, id, &bases, &logs, &mut tail, is_damage) {
+            Err(error) if error.is_object_inaccessible() => Err(error),
             // The store has failed. The writer cannot be skipped, because it may be the member with
             // the newest data.
             Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
@@ -190,7 +218,7 @@ impl Writer {
                     unfinished = Some(entry.state);
                     0
                 }
-                Err(error) if error.is_object_refused() => {
+                Err(error) if error.is_object_inaccessible() => {
                     state = Err(error);
                     written_ms
                 }
@@ -258,9 +286,37 @@ impl Writer {
             match archive.get_log(&self.id, log, &mut Vec::new()) {
                 Ok(entry) if entry.state.cluster.is_some() => self.state = Ok(entry.state),
                 Ok(_) | Err(Error::Damaged { .. } | Error::Unreadable(_)) => {}
+                Err(error) if error.is_object_inaccessible() => {}
                 Err(error) => return Err(error),
             }
         }
+        Ok(())
+    }
+
+    /// Gives a writer whose last state is unknown an earlier one, for a restore that does not need
+    /// its end.
+    pub(crate) fn use_earlier_state(&mut self, archive: &Archive) -> Result<(), Error> {
+        let start = self.bases.last().map_or(LOG_START, BaseName::log_start);
+        let logs = list_log_from(archive, &self.id, start, Until::End)?;
+        let mut tail = Tail::Whole;
+        let is_damage = Error::is_object_unusable;
+        let mut state =
+            match last_state(archive, &self.id, &self.bases, &logs, &mut tail, is_damage) {
+                Err(error) if is_damage(&error) || matches!(error, Error::Unreadable(_)) => {
+                    return Ok(());
+                }
+                state => state?,
+            };
+        tail.count_writes(&mut state);
+        state.time_ms = self.time_ms;
+        if self.bases.is_empty() {
+            if state.continues.is_none() {
+                return Ok(());
+            }
+            self.unfinished = Some(state.clone());
+        }
+        self.state = Ok(state);
+        self.tail = tail;
         Ok(())
     }
 
@@ -313,6 +369,11 @@ impl Writer {
         own.is_some_and(|own| own.id == cluster)
     }
 
+    /// Whether the writer's newest objects are damaged or inaccessible.
+    pub(crate) fn has_unknown_end(&self) -> bool {
+        matches!(self.tail, Tail::Damaged(_)) || self.is_refused()
+    }
+
     /// Whether the writer has unknown records that a backup which ends at `time_ms` may lack.
     pub(crate) fn has_unknown_records_after(&self, time_ms: u64) -> bool {
         matches!(self.tail, Tail::Damaged(_)) && self.written_ms > time_ms
@@ -320,7 +381,9 @@ impl Writer {
 
     /// Whether the store has refused the writer's state. That can end without a new object.
     pub(crate) fn is_refused(&self) -> bool {
-        self.state.as_ref().is_err_and(Error::is_object_refused)
+        self.state
+            .as_ref()
+            .is_err_and(Error::is_object_inaccessible)
     }
 
     pub(crate) fn has_uploaded_base(&self) -> bool {
@@ -420,7 +483,7 @@ impl Writer {
         let ends_before = |base: &BaseName| match archive.get_manifest(&self.id, base) {
             Ok(manifest) => manifest.state.ends_before(shard, index),
             // The search continues among the earlier bases, which can replace a damaged one.
-            Err(Error::Damaged { .. }) => false,
+            Err(error) if error.is_object_unusable() => false,
             Err(error) => {
                 failure.get_or_insert(error);
                 false
@@ -429,33 +492,6 @@ impl Writer {
         let count = self.bases.partition_point(ends_before);
 
         failure.map_or(Ok(count), Err)
-    }
-
-    /// Returns the writer's cluster state at `until`, and whether the backup reaches that time. The
-    /// state includes the replicas that were added or removed around that time. Returns `None` if
-    /// the backup begins later.
-    pub(crate) fn cluster_at(
-        &self,
-        archive: &Archive,
-        until: Until,
-    ) -> Result<Option<(ClusterState, bool)>, Error> {
-        if until == Until::End {
-            return Ok(self.cluster().map(|cluster| (cluster.clone(), true)));
-        }
-        let bases = self.candidate_bases(archive, until)?;
-        let Some(base) = bases.last() else {
-            return Ok(None);
-        };
-        let mut logs = list_log_from(archive, &self.id, base.log_start(), until)?;
-        let is_reached = covers_time(base, &logs, until);
-        let after = last_state(archive, &self.id, bases, &logs, &mut Tail::Whole)?.cluster;
-        logs.retain(|(log, _)| Some(log.time_ms) < restore_point_ms(until));
-        let before = last_state(archive, &self.id, bases, &logs, &mut Tail::Whole)?.cluster;
-        let (Some(mut state), Some(after)) = (before, after) else {
-            return Ok(None);
-        };
-        state.merge(after);
-        Ok(Some((state, is_reached)))
     }
 }
 
@@ -472,13 +508,14 @@ pub(crate) fn covers_time(base: &BaseName, logs: &Logs, until: Until) -> bool {
 }
 
 /// Reads the state of the newest undamaged log object, or else of the newest undamaged base. Sets
-/// `tail` if newer objects are damaged.
-fn last_state(
+/// `tail` if newer objects are damaged. `is_damage` decides which errors count as damage.
+pub(crate) fn last_state(
     archive: &Archive,
     id: &str,
     bases: &[BaseName],
     logs: &Logs,
     tail: &mut Tail,
+    is_damage: fn(&Error) -> bool,
 ) -> Result<State, Error> {
     let log_states = logs
         .iter()
@@ -493,7 +530,7 @@ fn last_state(
     let mut first_error = None;
     for state in log_states.chain(base_states) {
         match state {
-            Err(error @ Error::Damaged { .. }) => first_error = first_error.or(Some(error)),
+            Err(error) if is_damage(&error) => first_error = first_error.or(Some(error)),
             state => {
                 // A base has no records that its log does not also get.
                 if let Some(error) = first_error

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::history::{Choice, Descent, Origin, Summary, choose, describe_conflict};
 use crate::mirror::Mirror;
 use crate::restore::Restore;
-use crate::survey::{Writer, read_writers, restore_point_ms};
+use crate::survey::{Writer, read_available_writers, read_writers, restore_point_ms};
 
 /// The maximum number of unused backups that are mentioned to the user.
 const UNUSED_BACKUPS_REPORTED_MAX: usize = 3;
@@ -43,17 +43,42 @@ impl Selection {
 }
 
 impl Restore<'_> {
+    /// Reads all writers. A single server's backup that is named does not need the others, whereas
+    /// any writer could be the default, or a member of a cluster.
+    fn read_candidates(&self, from: Option<&str>) -> Result<Vec<Writer>, Error> {
+        let ids = self.archive.list_writer_ids()?;
+        let Some(id) = from else {
+            return read_writers(self.archive, &ids);
+        };
+        let (writers, failure) = read_available_writers(self.archive, &ids)?;
+        if let Some(error) = failure {
+            let is_sufficient = |writer: &Writer| {
+                writer.id == id && writer.state.as_ref().is_ok_and(|state| !state.is_member)
+            };
+            if !writers.iter().any(is_sufficient) {
+                return Err(error);
+            }
+            (self.on_message)(super::RestoreMessage::Warning(format!(
+                "another backup cannot be read, and may have later writes: {error}"
+            )));
+        }
+        Ok(writers)
+    }
+
     /// Selects the backup of the writer or cluster with the ID `from`, or else the default. Returns
     /// `None` if the store has no complete backup. `command` is the user's command line, to which
     /// a refusal adds the option for each choice.
     pub fn select(&self, from: Option<&str>, command: &str) -> Result<Option<Selection>, Error> {
-        let mut writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
+        let mut writers = self.read_candidates(from)?;
         admit_successors(self.archive, &mut writers)?;
         for writer in &mut writers {
             writer.identify_member(self.archive)?;
         }
         let (mut writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(Writer::has_uploaded_base);
+        if self.allows_partial || self.until != Until::End {
+            self.use_earlier_states(&mut writers, from)?;
+        }
         let all = Summary::of_writers(&writers);
         let head = match from {
             Some(id) => Some(self.find_named(&all, &writers, id)?),
@@ -63,9 +88,14 @@ impl Restore<'_> {
         let Some(head) = head else {
             return Ok(None);
         };
-        if head.error.is_some() {
+        if let Some(error) = &head.error {
+            let partial = if error.is_object_inaccessible() && !self.allows_partial {
+                ". If the object cannot be made readable, --partial tries the objects before it"
+            } else {
+                ""
+            };
             return Err(Error::Unreadable(format!(
-                "{}: cannot use {}. `--list` shows all backups, and `--from ID` selects one",
+                "{}: cannot use {}. `--list` shows all backups, and `--from ID` selects one{partial}",
                 self.archive,
                 head.describe()
             )));
@@ -114,6 +144,19 @@ impl Restore<'_> {
         let mut history = descent.give_up(&selection.given_up).into_file(self.archive);
         history.unrivalled_ms = selection.unrivalled_ms;
         history.store(&staged.directory)
+    }
+
+    /// Looks for a readable part of each unreadable writer that is named or was not replaced.
+    fn use_earlier_states(&self, writers: &mut [Writer], from: Option<&str>) -> Result<(), Error> {
+        let all = Summary::of_writers(&*writers);
+        for history in all.iter().filter(|history| history.error.is_some()) {
+            if (from == Some(&history.id) || !all.iter().any(|other| other.outranks(history)))
+                && let Some(writer) = writers.iter_mut().find(|writer| writer.id == history.id)
+            {
+                writer.use_earlier_state(self.archive)?;
+            }
+        }
+        Ok(())
     }
 
     fn find_named<'h>(

@@ -50,9 +50,11 @@ fn status_lines(status: &Value) -> Vec<String> {
         ("Restorable until", time("restorable_until")),
         ("Verified at", time("verified_at")),
         ("Read back until", time("read_back_until")),
+        ("Oldest read-back", time("read_back_since")),
         ("Full base", is_full.then(|| "in progress".to_owned())),
         ("Error", text("error")),
         ("Damage to earlier points", text("older_damage")),
+        ("Error in another backup", text("history_error")),
     ];
     let line = |(label, value): (&str, Option<String>)| Some(format!("{label}: {}", value?));
     rows.into_iter().filter_map(line).collect()

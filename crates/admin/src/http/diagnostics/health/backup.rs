@@ -23,6 +23,10 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
     let has_answered = ask_store(&admin.backups.monitor).await;
     let status = BackupStatus::from_monitor(&admin.backups.monitor);
     let reason = match status.state {
+        BackupState::Current if !has_answered && status.history_error.is_some() => {
+            "a restore cannot read the other backups in the store: see `menzil ctl backup_status`"
+                .to_owned()
+        }
         BackupState::Current if !has_answered => "the backup's store has not answered".to_owned(),
         BackupState::Current if status.restorable_until.is_none() => {
             "the backup has not been verified yet".to_owned()
