@@ -7,15 +7,16 @@
 //!
 //! Only a restore reads these records, and checkpoints omit them.
 //!
-//! Invariant: unless the journal has no room for it, a record is committed before the first document
-//! of its rules is stored.
+//! Invariant: unless the journal has no room for it, a record is committed before its rules store,
+//! count or delete anything.
 
 use menzil_base::config::IngestRule;
-use menzil_core::feature_level;
+use menzil_core::{Shard, feature_level};
 use menzil_documents::Error;
 use menzil_documents::series::Progress;
 use menzil_documents::sink::Cursor;
-use menzil_model::{Fact, Name};
+use menzil_model::{CollectionName, Fact, Map, Name, QueueId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::Ingest;
@@ -51,7 +52,18 @@ pub(crate) struct RuleRecorder {
     recorded: Option<Vec<IngestRule>>,
 }
 
+/// The rules that the writers of a virtual host apply, by backlog. A backlog is absent while its
+/// rules are being recorded, so that a backup never gets rules that its checkpoint has outdated.
+pub(crate) type RulesInUse = Mutex<Map<QueueId, Vec<IngestRule>>>;
+
 impl AppliedRules {
+    /// Whether the writer must wait for the record's commit. A start that cannot change stored data
+    /// need not, because reading a batch also waits.
+    fn needs_commit(&self) -> bool {
+        let can_change_data = !self.rules.is_empty() || self.progress.has_series();
+        self.previous.is_some() || (self.sequence > 0 && can_change_data)
+    }
+
     /// Decodes a record. Returns `None` for any other fact.
     pub(crate) fn from_fact(fact: &Fact) -> Option<Self> {
         if let Fact::Catalogued { section, value, .. } = fact
@@ -90,16 +102,21 @@ impl RuleRecorder {
             progress: target.series()?.progress()?,
         };
         let value = serde_json::to_vec(&record).unwrap_or_default();
+        target.rules_in_use.lock().remove(&target.backlog.id);
         if value.len() > RECORD_BYTES_MAX {
             target.warn(
                 "the collection's ingest rules are too large to be recorded, so a restore may \
                  apply earlier rules: take a new backup",
             );
-        } else if !append(target, value, record.previous.is_some())? {
+        } else if !append(target, &record, value)? {
             // Retention must work on a full disk, so the writer continues and tries again later.
             return Ok(false);
         }
-        self.recorded = Some(record.rules);
+        self.recorded = Some(record.rules.clone());
+        target
+            .rules_in_use
+            .lock()
+            .insert(target.backlog.id, record.rules);
         Ok(true)
     }
 }
@@ -111,13 +128,34 @@ impl Ingest {
         self.store.is_sqlite()
             && self.node.catalog.read().feature_level() >= feature_level::RELEASE_0_4
     }
+
+    /// Returns the rules that a collection's writer applies, if it runs on this node and has
+    /// recorded them. The catalog and the settings can have rules that no writer ever applies.
+    pub(crate) fn rules_in_use(
+        &self,
+        vhost: &Name,
+        collection: &CollectionName,
+    ) -> Option<Vec<IngestRule>> {
+        let shard = self.node.shards.get(vhost.as_bytes())?;
+        if shard.commit_progress.has_ended() {
+            return None;
+        }
+        let backlogs = shard.inspect(Shard::backlogs);
+        let backlog = backlogs
+            .iter()
+            .find(|backlog| backlog.collection == *collection)?;
+        self.feeder(&shard)?
+            .rules_in_use
+            .lock()
+            .get(&backlog.id)
+            .cloned()
+    }
 }
 
-/// Appends a record, and returns false if the journal has no room. It waits for the commit only of a
-/// change, so that a start does not sync once for each collection. Reading a batch also waits.
-fn append(target: &Target<'_>, value: Vec<u8>, is_change: bool) -> Result<bool, Error> {
+/// Appends a record, whose encoding is `value`. Returns false if the journal has no room.
+fn append(target: &Target<'_>, record: &AppliedRules, value: Vec<u8>) -> Result<bool, Error> {
     let Target { ingest, shard, .. } = target;
-    let uses_reserve = is_change && value.len() <= RESERVED_BYTES_MAX;
+    let uses_reserve = record.previous.is_some() && value.len() <= RESERVED_BYTES_MAX;
     let required_bytes = (!uses_reserve).then_some((value.len() + Name::BYTES_MAX) as u64);
     let collection = target.backlog.collection.as_str();
     let fact = Fact::Catalogued {
@@ -127,7 +165,7 @@ fn append(target: &Target<'_>, value: Vec<u8>, is_change: bool) -> Result<bool, 
     };
     ingest.with_journal(|| {
         let is_appended = shard.append_applied_rules(&ingest.node, &fact, required_bytes);
-        if is_appended && is_change {
+        if is_appended && record.needs_commit() {
             ingest
                 .node
                 .log

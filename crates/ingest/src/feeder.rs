@@ -21,6 +21,7 @@ use menzil_node::metadata::{changes, ingest_rules};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
+use crate::applied_rules::RulesInUse;
 use crate::cluster::Leader;
 use crate::flaws::Flaws;
 use crate::rules::Rules;
@@ -49,6 +50,7 @@ pub(crate) struct Feeder {
     logged_refusals: Mutex<Map<QueueId, (u64, Instant)>>,
     /// The counts of problems found in each collection's payloads.
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
+    pub(crate) rules_in_use: RulesInUse,
     is_woken: Mutex<bool>,
     wakeup: Condvar,
     is_finishing: AtomicBool,
@@ -219,6 +221,7 @@ impl Feeder {
                 backlog: &backlog,
                 rules: &collection_rules(&rules, backlog.collection.as_str()),
                 flaws: &self.flaws,
+                rules_in_use: &self.rules_in_use,
             };
             let result = writers
                 .entry(backlog.id)
@@ -280,6 +283,7 @@ impl Feeder {
         self.outcomes.lock().clear();
         self.logged_refusals.lock().clear();
         self.flaws.lock().clear();
+        self.rules_in_use.lock().clear();
 
         let remove_catalog_entry = || {
             changes::change_catalog(&ingest.node, &Name::from("menzil"), |draft| {

@@ -336,6 +336,7 @@ impl Ingest {
             writers.remove(&backlog.id);
             if let Some(feeder) = &feeder {
                 feeder.flaws.lock().remove(&backlog.id);
+                feeder.rules_in_use.lock().remove(&backlog.id);
             }
         }
 

@@ -21,7 +21,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
 use crate::Ingest;
-use crate::applied_rules::RuleRecorder;
+use crate::applied_rules::{RuleRecorder, RulesInUse};
 use crate::batch::Batch;
 use crate::cluster::Leader;
 use crate::flaws::Flaws;
@@ -49,6 +49,7 @@ pub(crate) struct Target<'a> {
     pub(crate) rules: &'a Rules,
     /// The counts of problems in payloads, for all collections of the virtual host.
     pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
+    pub(crate) rules_in_use: &'a RulesInUse,
 }
 
 #[derive(Default)]

@@ -21,6 +21,13 @@ pub struct Progress {
     series: Option<State>,
 }
 
+impl Progress {
+    /// Whether the collection had series, even if they were turned off.
+    pub fn has_series(&self) -> bool {
+        self.series.is_some()
+    }
+}
+
 impl Series<'_> {
     /// Reads the progress on the node that writes the collection.
     pub fn progress(self) -> Result<Progress, Error> {

@@ -85,8 +85,8 @@ pub(super) struct Snapshot {
     /// Whether the collection has a limit on its count or size, so that new documents displace old
     /// ones.
     pub(super) is_capped: bool,
-    /// The ingest rules when the first row was read, or `None` if the journal does not record their
-    /// later changes.
+    /// The ingest rules that the writer applied when the first row was read. It is `None` if this
+    /// node did not know them, or if the journal does not record their later changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rules: Option<Vec<IngestRule>>,
 }

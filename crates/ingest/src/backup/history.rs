@@ -142,12 +142,21 @@ impl<'a> History<'a> {
 
     /// Returns the rules that make the documents of an entry. Their record can follow the restore
     /// point, if the entry was still waiting then.
-    pub(super) fn rules_of(&self, sequence: u64, received_at: u64) -> &Rules {
+    ///
+    /// Returns `None` if the entry waited for rules that have no record. The restored server must
+    /// store it and record its rules, so that a later restore of that server has the same documents.
+    pub(super) fn rules_of(&self, sequence: u64, received_at: u64) -> Option<&Rules> {
+        let rules = self.last_rules_before(sequence, received_at);
         if sequence > self.writer.final_stored_sequence
-            && let Some(rules) = &self.pending
+            && let Some(pending) = &self.pending
+            && pending.affecting_contents().ne(rules.affecting_contents())
         {
-            return rules;
+            return None;
         }
+        Some(rules)
+    }
+
+    fn last_rules_before(&self, sequence: u64, received_at: u64) -> &Rules {
         let records = &self.writer.records;
         let earlier = records.partition_point(|record| record.applied.sequence < sequence);
         self.recorded_rules(earlier, received_at)

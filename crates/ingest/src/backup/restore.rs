@@ -194,9 +194,10 @@ fn restore_collection(
     let Replayed {
         last_id,
         is_damaged,
+        first_waiting,
     } = writer.replay(staging, id, snapshot, &mut history)?;
     writer.commit(Cursor {
-        sequence: backlog.last_sequence,
+        sequence: first_waiting.map_or(backlog.last_sequence, |sequence| sequence - 1),
         // The ids of the documents after the restore point are skipped, so that they are not
         // assigned a second time.
         last_id: later.last_id.max(last_id + later.not_in_snapshot),
@@ -244,6 +245,8 @@ struct Replayed {
     last_id: u64,
     /// Whether a message was skipped because its records are damaged.
     is_damaged: bool,
+    /// The sequence of the first entry that is left to the restored server.
+    first_waiting: Option<u64>,
 }
 
 /// A collection that is being filled.
@@ -318,7 +321,11 @@ impl<'a> CollectionWriter<'a> {
         let stored_sequence = snapshot.map_or(0, |snapshot| snapshot.sequence);
         let mut last_id = snapshot.map_or(0, |snapshot| snapshot.last_id);
         let mut is_damaged = false;
+        let mut first_waiting = None;
         staging.read(backlog, stored_sequence, &mut |staged| {
+            if first_waiting.is_some() {
+                return Ok(());
+            }
             let Some(message) = staged.message else {
                 is_damaged = true;
                 return Ok(());
@@ -328,7 +335,10 @@ impl<'a> CollectionWriter<'a> {
                 splits_arrays: staged.splits_arrays,
                 message: &message,
             };
-            let rules = history.rules_of(staged.sequence, entry.receipt.received_at);
+            let Some(rules) = history.rules_of(staged.sequence, entry.receipt.received_at) else {
+                first_waiting = Some(staged.sequence);
+                return Ok(());
+            };
 
             let first_id = staged.sequence.max(last_id + 1);
             let mut rows = Vec::new();
@@ -343,6 +353,7 @@ impl<'a> CollectionWriter<'a> {
         Ok(Replayed {
             last_id,
             is_damaged,
+            first_waiting,
         })
     }
 

@@ -366,6 +366,7 @@ impl<'a> Sender<'a> {
             return Ok(false);
         };
 
+        let rules_in_use = self.ingest.rules_in_use(&vhost.name, name);
         let vhost_rules = ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name);
         let rules = Rules::new(&vhost_rules, name.as_str());
         let mut counts = RowCounts::default();
@@ -412,10 +413,7 @@ impl<'a> Sender<'a> {
             last_id: cursor.last_id,
             rows: counts.rows,
             continuations: counts.continuations,
-            rules: self
-                .ingest
-                .records_applied_rules()
-                .then(|| rules.affecting_contents().cloned().collect()),
+            rules: rules_in_use,
         };
         send(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)
