@@ -43,12 +43,13 @@ pub(crate) fn admit_successors(archive: &Archive, writers: &mut [Writer]) -> Res
             && writes.last_batch.max(writes.minor_batch) > 0
         {
             match Ancestry::read(archive, continuation) {
-                Ok(_) => {
+                Err(Error::Damaged { .. } | Error::Unreadable(_)) => {}
+                Err(error) if !error.is_object_inaccessible() => return Err(error),
+                // An inaccessible object still exists, and a restore that needs it says so.
+                Ok(_) | Err(_) => {
                     writer.time_ms = writer.written_ms;
                     writer.state = Ok(state.clone());
                 }
-                Err(Error::Damaged { .. } | Error::Unreadable(_)) => {}
-                Err(error) => return Err(error),
             }
         }
     }

@@ -45,7 +45,7 @@ impl Coverage {
             for base in bases {
                 match check_base(archive, id, base, &blocks) {
                     Ok(()) => coverage.add(id, base, &logs, end.unwrap_or_default()),
-                    Err(error @ Error::Damaged { .. }) => {
+                    Err(error) if error.is_object_unusable() => {
                         coverage.damage.extend([error.to_string()]);
                     }
                     Err(error) => return Err(error),

@@ -50,6 +50,21 @@ impl Error {
             && matches!(self, Self::Store(error) if error.is_object_unreadable || error.is_kms_failure)
     }
 
+    /// Whether the store's permissions deny the download of an object.
+    pub(crate) fn is_download_denied(&self) -> bool {
+        !self.is_temporary() && matches!(self, Self::Store(error) if error.is_download_denied)
+    }
+
+    /// Whether an object is refused or denied. Unlike damage, an operator may be able to end that.
+    pub(crate) fn is_object_inaccessible(&self) -> bool {
+        self.is_object_refused() || self.is_download_denied()
+    }
+
+    /// Whether an object is damaged or inaccessible, so that a reader should try other copies.
+    pub(crate) fn is_object_unusable(&self) -> bool {
+        matches!(self, Self::Damaged { .. }) || self.is_object_inaccessible()
+    }
+
     /// How long the store has asked its clients to wait, or zero.
     pub(crate) fn retry_after(&self) -> Duration {
         if let Self::Store(error) = self {

@@ -127,7 +127,7 @@ fn describe_points(
     if !is_single {
         for range in &coverage.ranges {
             match describe_range(archive, &writer.id, range, lines) {
-                Err(error @ Error::Damaged { .. }) => lines.push(format!("  {error}")),
+                Err(error) if error.is_object_unusable() => lines.push(format!("  {error}")),
                 listed => listed?,
             }
         }

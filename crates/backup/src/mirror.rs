@@ -349,7 +349,7 @@ impl Download<'_> {
             let mut damage = None;
             if !leftovers.is_some_and(|leftovers| leftovers.read(self.archive, block, bytes)) {
                 match self.archive.get(&key, bytes) {
-                    Err(error @ Error::Damaged { .. }) if allows_loss => {
+                    Err(error) if allows_loss && error.is_object_unusable() => {
                         damage = Some(error);
                         *bytes = vec![0; DATA_BYTES_MAX];
                     }

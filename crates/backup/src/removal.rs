@@ -203,7 +203,7 @@ impl<'a> Removal<'a> {
 
     fn check_contained_in(&self, successor: &Summary) -> Result<(), RemovalError> {
         let is_contained =
-            |history: &Summary| history.error.is_none() && successor.contains(history);
+            |history: &Summary| history.unknown_ends.is_empty() && successor.contains(history);
         if self.options.allows_loss || self.history.as_ref().is_some_and(is_contained) {
             return Ok(());
         }

@@ -34,6 +34,26 @@ pub(crate) fn newest_catalog<'a>(states: &[&'a ClusterState]) -> Option<&'a Clus
         .max_by_key(|state| state.replicas.get(&CATALOG))
 }
 
+/// Whether most replicas of `group` have an unknown end. They may then have committed entries that
+/// no other member received. `ends` has each backup's state and whether its end is unknown, newest
+/// first.
+pub(crate) fn is_majority_unknown(
+    ends: &[(&ClusterState, bool)],
+    catalog: &ClusterState,
+    group: u64,
+) -> bool {
+    let mut members = BTreeMap::new();
+    for (state, is_unknown) in ends {
+        if state.id == catalog.id
+            && catalog.members.contains(&state.member)
+            && state.replicas.contains_key(&group)
+        {
+            members.entry(state.member).or_insert(*is_unknown);
+        }
+    }
+    2 * members.values().filter(|is_unknown| **is_unknown).count() > members.len()
+}
+
 /// Assigns each group to a backup, preferring to use few backups. `forced` is the index of a backup
 /// that the user has named. Its replicas are used even if other backups have newer ones.
 pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {

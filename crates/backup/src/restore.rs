@@ -8,6 +8,7 @@
 //! Invariant: unless the caller accepts a partial restore, the result is the requested point or an
 //! error.
 
+mod bounds;
 mod members;
 mod retrieval;
 mod salvage;
@@ -152,7 +153,6 @@ impl Restore<'_> {
         selection: &Selection,
         target: &'t TargetDirectory,
     ) -> Result<(StagedRestore<'t>, Vec<Mirror>), Error> {
-        let root = &target.download_dir;
         let mut until = self.until;
         let (mut staged, sources) = if self.is_by_record() {
             let (staged, mirrors) =
@@ -161,10 +161,10 @@ impl Restore<'_> {
             until = Until::Time(u32::try_from(staged.outcome.time_ms / 1000).unwrap_or(u32::MAX));
             (
                 staged,
-                self.gather(selection, until, root, mirrors.first())?,
+                self.gather(selection, until, target, mirrors.first())?,
             )
         } else {
-            let sources = self.gather(selection, until, root, None)?;
+            let sources = self.gather(selection, until, target, None)?;
             (
                 StagedRestore::new(target, &sources.primary, until)?,
                 sources,

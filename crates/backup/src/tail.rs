@@ -9,7 +9,7 @@ use crate::names::LogName;
 
 pub(crate) enum Tail {
     Whole,
-    /// The newest object is damaged, so its records are unknown.
+    /// The newest object is damaged or inaccessible, so its records are unknown.
     Damaged(Error),
     /// The newest object has this state, and belongs to a generation that has no base.
     WithoutBase(Box<State>),
@@ -25,6 +25,7 @@ impl Tail {
         match archive.get_log(id, last, &mut Vec::new()) {
             Ok(entry) => Ok(Self::WithoutBase(Box::new(entry.state))),
             Err(error @ (Error::Damaged { .. } | Error::Unreadable(_))) => Ok(Self::Damaged(error)),
+            Err(error) if error.is_object_inaccessible() => Ok(Self::Damaged(error)),
             Err(error) => Err(error),
         }
     }

@@ -49,6 +49,7 @@ impl Marker {
             let mut body = Vec::new();
             match archive.get(&Self::key(&id), &mut body) {
                 Err(Error::Damaged { .. } | Error::Unreadable(_)) => continue,
+                Err(error) if error.is_object_inaccessible() => continue,
                 read => read?,
             }
             if let Ok(marker) = serde_json::from_slice::<Self>(&body)

@@ -33,6 +33,9 @@ pub(crate) struct Summary {
     pub(super) writer_ids: BTreeSet<String>,
     /// The accounts of its own writers and of others.
     pub(super) accounts: BTreeMap<String, Account>,
+    /// The end time of each writer whose newest objects cannot be read. They may hold any number of
+    /// batches, so only that time shows whether another history accounts for them.
+    pub(crate) unknown_ends: BTreeMap<String, u64>,
 }
 
 impl Summary {
@@ -65,10 +68,8 @@ impl Summary {
     pub(crate) fn of_writers<'a>(writers: impl IntoIterator<Item = &'a Writer>) -> Vec<Self> {
         let mut unreadable = Vec::new();
         let mut sources: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for writer in writers
-            .into_iter()
-            .filter(|writer| writer.has_uploaded_base())
-        {
+        let writers = Vec::from_iter(writers);
+        for writer in writers.iter().filter(|writer| writer.has_uploaded_base()) {
             match &writer.state {
                 Ok(state) => sources
                     .entry(writer.source_id())
@@ -79,9 +80,19 @@ impl Summary {
         }
         sources
             .into_values()
-            .map(Self::of_states)
+            .map(|states| Self::of_states(states).with_unknown_ends(&writers))
             .chain(unreadable)
             .collect()
+    }
+
+    /// Records those of `writers` that belong to this history and have an unknown end.
+    pub(crate) fn with_unknown_ends(mut self, writers: &[&Writer]) -> Self {
+        for writer in writers {
+            if writer.has_unknown_end() && self.writer_ids.contains(&writer.id) {
+                self.unknown_ends.insert(writer.id.clone(), writer.time_ms);
+            }
+        }
+        self
     }
 
     /// Summarizes each writer that has a log, but has not uploaded its first base.
@@ -97,6 +108,7 @@ impl Summary {
         Self {
             id: id.to_owned(),
             error: Some(error.clone()),
+            unknown_ends: [(id.to_owned(), time_ms)].into(),
             time_ms,
             ..Self::default()
         }
@@ -209,6 +221,14 @@ impl Summary {
                 .get(&other.id)
                 .map_or(unrecorded_ms, |account| account.end_ms);
             return other.time_ms <= end_ms.max(self.replaced_until_ms);
+        }
+        let has_continued = |(id, time_ms): (&String, &u64)| {
+            self.accounts
+                .get(id)
+                .is_some_and(|account| *time_ms > account.end_ms.max(self.replaced_until_ms))
+        };
+        if self.id != other.id && other.unknown_ends.iter().any(has_continued) {
+            return false;
         }
         other
             .writes()

@@ -1,23 +1,25 @@
 //! Downloads the backups of the members that a cluster's restore needs.
 //!
-//! The members are chosen again whenever one turns out to be damaged. Invariant: unless the caller
-//! accepts a partial restore, a damaged backup is left out only if intact ones have replicas that
-//! are at least as recent as all of its own.
+//! The members are chosen again whenever one turns out to be damaged, or to have been behind at the
+//! requested time. Invariant: unless the caller accepts a partial restore, a damaged backup is left
+//! out only if intact ones have replicas that are at least as recent as all of its own.
 
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use menzil_cluster::GroupId;
 use menzil_journal::backup::Until;
 
 use super::Restore;
 use super::Selection;
+use super::bounds::Bounds;
 use super::retrieval::Retrieved;
+use crate::assembly::read_replica_ends;
 use crate::error::Error;
 use crate::format::{ClusterState, format_time};
 use crate::mirror::Mirror;
-use crate::replicas::{newest_catalog, plan};
+use crate::replicas::{is_majority_unknown, newest_catalog, plan};
 use crate::survey::Writer;
-use crate::tail::Tail;
+use crate::target::TargetDirectory;
 
 /// The mirrors from which a cluster is restored.
 pub(super) struct Sources {
@@ -29,8 +31,13 @@ pub(super) struct Sources {
 
 struct Member<'a> {
     writer: &'a Writer,
-    /// The replicas that the member is known to have had at the restore point.
+    /// The member's replicas at the restore point. At a time, they include some later entries until
+    /// the backup has been downloaded.
     known: ClusterState,
+    /// The term and index that each replica had reached before the restore point.
+    lower_bounds: BTreeMap<u64, (u64, u64)>,
+    /// Whether the last object cannot be read, so that the replicas may be beyond `known`.
+    has_unknown_end: bool,
     /// The replicas that its backup can provide, or `None` if every base is damaged.
     available: Option<ClusterState>,
     reaches_point: bool,
@@ -40,19 +47,35 @@ struct Member<'a> {
     damage: Option<String>,
 }
 
+impl Member<'_> {
+    /// Replaces the upper bounds of an intact, downloaded backup by the ends of its replicas.
+    fn read_exact_ends(&mut self, target: &TargetDirectory, until: Until) -> Result<(), Error> {
+        if let Some(mirror) = &self.mirror
+            && self.damage.is_none()
+            && !self.is_named
+            && self.lower_bounds != self.known.replicas
+        {
+            read_replica_ends(target, mirror, until, &mut self.known)?;
+            self.available = Some(self.known.clone());
+        }
+        Ok(())
+    }
+}
+
 impl Restore<'_> {
     /// Chooses and downloads the mirrors. `given` is one that the caller has already restored.
     pub(super) fn gather(
         &self,
         selection: &Selection,
         until: Until,
-        root: &Path,
+        target: &TargetDirectory,
         given: Option<&Mirror>,
     ) -> Result<Sources, Error> {
         let mut members = self.read_members(selection, until, given)?;
         if until == Until::End {
             members.extend(members_without_base(selection));
         }
+        let has_alternatives = members.len() > 1;
         loop {
             let loss = describe_loss(&members, until);
             if let Some(loss) = &loss
@@ -83,8 +106,11 @@ impl Restore<'_> {
                     && (*index == plan.primary || plan.imports.contains_key(index))
             });
             if let Some((_, member)) = next {
-                let retrieved = self.retrieve(member.writer, until, Some(root))?;
+                let retrieved = self.retrieve(member.writer, until, Some(&target.download_dir))?;
                 self.record(member, retrieved)?;
+                if until != Until::End && has_alternatives {
+                    member.read_exact_ends(target, until)?;
+                }
                 continue;
             }
 
@@ -111,7 +137,24 @@ impl Restore<'_> {
                     "{damage}; the backups of other members were used instead"
                 ));
             }
+            if until == Until::End {
+                self.warn_if_named_is_behind(&members);
+            }
             return Ok(sources);
+        }
+    }
+
+    fn warn_if_named_is_behind(&self, members: &[Member<'_>]) {
+        let Some(named) = members.iter().find(|member| member.is_named) else {
+            return;
+        };
+        let is_behind = |(group, end)| {
+            members
+                .iter()
+                .any(|other| other.known.replicas.get(group) > Some(end))
+        };
+        if named.known.replicas.iter().any(is_behind) {
+            self.warn(format!("other members have later records than backup {}, which are not restored; `--from {}` restores from all members", named.writer.id, named.known.id));
         }
     }
 
@@ -152,31 +195,29 @@ impl Restore<'_> {
         let mut members = Vec::new();
         for (index, writer) in selection.writers.iter().enumerate() {
             let mirror = given.filter(|mirror| mirror.id == writer.id).cloned();
-            let mut found = match writer.cluster_at(self.archive, until) {
-                // The download finds and reports the damage.
-                Err(Error::Damaged { .. }) => writer.cluster().map(|state| (state.clone(), false)),
-                found => found?,
-            };
+            let mut found = Bounds::read(self.archive, writer, until)?;
             if let Some(mirror) = &mirror {
-                let (state, reaches_point) = found.get_or_insert_default();
-                state.merge(mirror.state.cluster.clone().unwrap_or_default());
-                *reaches_point = true;
+                let bounds = found.get_or_insert_default();
+                bounds
+                    .upper
+                    .merge(mirror.state.cluster.clone().unwrap_or_default());
+                bounds.reaches_point = true;
+                bounds.damage = None;
             }
-            let Some((known, reaches_point)) = found else {
+            let Some(bounds) = found else {
                 continue;
             };
             let mut member = Member {
                 writer,
-                available: Some(known.clone()),
-                known,
-                reaches_point,
+                available: Some(bounds.upper.clone()),
+                known: bounds.upper,
+                lower_bounds: bounds.lower,
+                reaches_point: bounds.reaches_point,
+                has_unknown_end: bounds.damage.is_some(),
                 is_named: mirror.is_some() || selection.named_index == Some(index),
                 mirror,
-                damage: None,
+                damage: bounds.damage,
             };
-            if let (Until::End, Tail::Damaged(error)) = (until, &writer.tail) {
-                member.damage = Some(error.to_string());
-            }
             if let (Until::End, Some(base), Ok(end)) = (until, writer.bases.last(), &writer.state)
                 && let Some(log) = self.unfinished_log(&writer.id, base, end)?
             {
@@ -204,6 +245,7 @@ impl Restore<'_> {
     fn record(&self, member: &mut Member<'_>, retrieved: Retrieved) -> Result<(), Error> {
         if retrieved.is_complete {
             member.damage = None;
+            member.has_unknown_end = false;
             member.mirror = Some(self.accept(member.writer, retrieved)?);
             return Ok(());
         }
@@ -245,6 +287,8 @@ fn members_without_base(selection: &Selection) -> impl Iterator<Item = Member<'_
         let known = writer.unfinished.as_ref()?.cluster.clone()?;
         (known.id == selection.writers.first()?.source_id()).then(|| Member {
             writer,
+            lower_bounds: known.replicas.clone(),
+            has_unknown_end: false,
             known,
             available: None,
             reaches_point: true,
@@ -272,7 +316,12 @@ fn describe_loss(members: &[Member<'_>], until: Until) -> Option<String> {
     }
     let states: Vec<_> = members.iter().map(|member| &member.known).collect();
     let catalog = newest_catalog(&states)?;
+    let ends: Vec<_> = members
+        .iter()
+        .map(|member| (&member.known, member.has_unknown_end))
+        .collect();
     let is_lost = |group: u64| {
+        let is_unknown = is_majority_unknown(&ends, catalog, group);
         damaged.iter().any(|member| {
             let Some(last) = member.known.replicas.get(&group) else {
                 return false;
@@ -285,10 +334,9 @@ fn describe_loss(members: &[Member<'_>], until: Until) -> Option<String> {
                     .writer
                     .has_unknown_records_after(other.writer.time_ms);
                 other.known.replicas.get(&group).is_some_and(|replica| {
-                    (replica >= last && !may_be_behind)
-                        || has_passed_time
-                        || other.is_named
-                        || is_removed
+                    let is_recent = (replica >= last && !may_be_behind)
+                        || (has_passed_time && Some(replica) >= member.lower_bounds.get(&group));
+                    (is_recent && !is_unknown) || other.is_named || is_removed
                 })
             })
         })

@@ -141,7 +141,7 @@ impl Restore<'_> {
         };
         let state = match self.archive.get_log(id, &last, &mut Vec::new()) {
             Ok(entry) if entry.state.mark.last_batch <= end.mark.last_batch => return Ok(None),
-            Err(Error::Damaged { .. }) => None,
+            Err(error) if error.is_object_unusable() => None,
             entry => Some(entry?.state),
         };
         let description = format!(
@@ -179,7 +179,7 @@ impl Restore<'_> {
         });
         match fetched {
             Ok(()) => retrieved.is_complete = true,
-            Err(error @ Error::Damaged { .. }) => retrieved.damage.push(format!(
+            Err(error) if error.is_object_unusable() => retrieved.damage.push(format!(
                 "{error} (`--from {}` selects the predecessor, without the later writes)",
                 start.id
             )),
@@ -204,7 +204,7 @@ impl Restore<'_> {
             return Ok(None);
         }
         let state_of = |base: &BaseName| match self.archive.get_manifest(&writer.id, base) {
-            Err(Error::Damaged { .. }) => Ok(None),
+            Err(error) if error.is_object_unusable() => Ok(None),
             manifest => manifest.map(|manifest| Some(manifest.state)),
         };
         // Only the first manifest records the point at which the log begins.
@@ -257,6 +257,11 @@ impl Restore<'_> {
                         .push(Error::Damaged { key, what }.to_string());
                     continue;
                 }
+                Err(error) if error.is_object_inaccessible() => {
+                    retrieved.damage.push(error.to_string());
+                    retrieved.damage.dedup();
+                    continue;
+                }
                 mirror => mirror?,
             };
             let loss = self.add_log(download, &mut mirror, best, until)?;
@@ -282,7 +287,7 @@ impl Restore<'_> {
         let logs = list_log_from(self.archive, &mirror.id, mirror.base.log_start(), until)?;
         download.add_to_total(logs.iter().map(|(_, bytes)| *bytes));
         match download.fetch_log(mirror, &logs, until) {
-            Err(error @ Error::Damaged { .. }) => return Ok(Some(error.to_string())),
+            Err(error) if error.is_object_unusable() => return Ok(Some(error.to_string())),
             fetched => fetched?,
         }
         if until != Until::End {

@@ -96,7 +96,7 @@ impl Restore<'_> {
     ) -> Result<Option<(&'w BaseName, Manifest)>, Error> {
         for base in writer.bases.iter().rev() {
             match self.archive.get_manifest(&writer.id, base) {
-                Err(error @ Error::Damaged { .. }) => self.warn(error.to_string()),
+                Err(error) if error.is_object_unusable() => self.warn(error.to_string()),
                 manifest => return Ok(Some((base, manifest?))),
             }
         }

@@ -46,7 +46,7 @@ pub(super) fn known_histories(view: &View, stored: &StoredState) -> Vec<Summary>
 
     let mut histories = Summary::of_writers(others);
     if !states.is_empty() {
-        histories.push(Summary::of_states(states));
+        histories.push(Summary::of_states(states).with_unknown_ends(&own));
     }
     histories
 }

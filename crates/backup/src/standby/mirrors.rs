@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::mirror::{Download, Mirror};
 use crate::names::{BaseName, LogPosition};
 use crate::read_back::no_base_error;
-use crate::replicas::newest_catalog;
+use crate::replicas::{is_majority_unknown, newest_catalog};
 use crate::survey::{Logs, Writer, without_forks};
 
 /// The number of bases that are tried for a new mirror if the newest ones are damaged.
@@ -105,6 +105,9 @@ impl<'a> Follower<'a> {
     fn is_redundant(&self, slot: Slot, id: &str, failed: &[&str]) -> bool {
         let mirrors = self.mirrors(slot);
         let writer = self.view.writer(id);
+        if writer.is_some_and(Writer::is_refused) {
+            return false;
+        }
         let in_copy = mirrors.get(id).map(|mirror| &mirror.state);
         let states = writer
             .and_then(Writer::newest_state)
@@ -137,11 +140,18 @@ impl<'a> Follower<'a> {
             !failed.contains(&&*other.id)
                 && replica.is_some_and(|end| (end >= position && !may_be_behind) || is_close)
         };
+        let mut writers = Vec::from_iter(&self.view.writers);
+        writers.sort_by_key(|writer| std::cmp::Reverse(writer.time_ms));
+        let ends: Vec<_> = writers
+            .iter()
+            .filter_map(|writer| Some((writer.cluster()?, writer.has_unknown_end())))
+            .collect();
         cluster.replicas.iter().all(|(group, position)| {
             !exists(group)
-                || mirrors
-                    .values()
-                    .any(|other| has_replica(other, group, position))
+                || (!is_majority_unknown(&ends, catalog, *group)
+                    && mirrors
+                        .values()
+                        .any(|other| has_replica(other, group, position)))
         })
     }
 
@@ -303,5 +313,5 @@ impl<'a> Follower<'a> {
 
 /// Whether the error concerns one writer's objects, and not the store or the disk.
 fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Damaged { .. } | Error::Unreadable(_))
+    error.is_object_unusable() || matches!(error, Error::Unreadable(_))
 }
