@@ -162,6 +162,14 @@ impl Manifest {
 }
 
 impl State {
+    /// Whether the state is that of a base with batches that its log has not reached. Its replicas
+    /// may then be beyond the ends in `cluster`.
+    pub(crate) fn is_ahead_of_log(&self) -> bool {
+        self.history
+            .as_ref()
+            .is_some_and(|history| history.counted_batch < self.mark.last_batch)
+    }
+
     /// Whether the state ends before the journal record of `shard` with this index.
     pub(crate) fn ends_before(&self, shard: u32, index: u64) -> bool {
         self.mark

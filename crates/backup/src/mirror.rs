@@ -264,6 +264,9 @@ impl Mirror {
                 state.time_ms.max(self.state.time_ms)
             };
             self.state = State { time_ms, ..state };
+        } else {
+            // A manifest describes the replicas as they were when its base began.
+            self.state.cluster = state.cluster;
         }
         self.state.has_collections = has_collections;
     }

@@ -9,6 +9,7 @@
 //! error.
 
 mod bounds;
+mod gaps;
 mod members;
 mod retrieval;
 mod salvage;

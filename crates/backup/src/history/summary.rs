@@ -266,6 +266,14 @@ impl Summary {
         self.error.is_none() && other.error.is_none() && other.writes().all(is_contained)
     }
 
+    /// Whether this history has inherited writes that the backup of `ancestor` lacks.
+    pub(crate) fn has_writes_missing_from(&self, ancestor: &Self) -> bool {
+        self.writes().any(|(id, writes)| {
+            ancestor.writer_ids.contains(id)
+                && writes.last_batch > ancestor.account(id).contained_batch
+        })
+    }
+
     /// Whether this history has minor changes that `other` does not account for.
     pub(super) fn has_minor_changes_beyond(&self, other: &Self) -> bool {
         self.writes().any(|(id, writes)| {

@@ -12,6 +12,7 @@ use menzil_journal::backup::Until;
 use super::Restore;
 use super::Selection;
 use super::bounds::Bounds;
+use super::gaps::KnownState;
 use super::retrieval::Retrieved;
 use crate::assembly::read_replica_ends;
 use crate::error::Error;
@@ -48,6 +49,15 @@ struct Member<'a> {
 }
 
 impl Member<'_> {
+    fn known_state(&self) -> KnownState<'_> {
+        KnownState {
+            id: &self.writer.id,
+            state: &self.known,
+            reaches_point: self.reaches_point,
+            has_unknown_end: self.has_unknown_end,
+        }
+    }
+
     /// Replaces the upper bounds of an intact, downloaded backup by the ends of its replicas.
     fn read_exact_ends(&mut self, target: &TargetDirectory, until: Until) -> Result<(), Error> {
         if let Some(mirror) = &self.mirror
@@ -74,6 +84,9 @@ impl Restore<'_> {
         let mut members = self.read_members(selection, until, given)?;
         if until == Until::End {
             members.extend(members_without_base(selection));
+        } else if selection.named_index.is_none() {
+            let known: Vec<_> = members.iter().map(Member::known_state).collect();
+            self.check_gaps(selection, until, &known)?;
         }
         let has_alternatives = members.len() > 1;
         loop {
@@ -87,6 +100,8 @@ impl Restore<'_> {
                 member.available.is_some() && (member.damage.is_none() || loss.is_some())
             };
             let mut usable: Vec<_> = members.iter_mut().filter(is_usable).collect();
+            // Of equal replicas, the plan takes the first.
+            usable.sort_by_key(|member| !member.writer.has_base_ahead());
             if usable.is_empty() {
                 return Err(Error::Other(format!(
                     "{}: {}. No member's backup has a complete base, and a cluster's records cannot be salvaged",
@@ -257,6 +272,7 @@ impl Restore<'_> {
             )
         });
         member.damage = Some(retrieved.damage.join(", and ") + &end.unwrap_or_default());
+        member.has_unknown_end |= self.until == Until::End && member.writer.has_base_ahead();
         member.available = state.and_then(|state| state.cluster.clone());
         member.mirror = retrieved.mirror;
         Ok(())

@@ -94,7 +94,7 @@ impl Restore<'_> {
             if self.can_salvage(writer) && self.has_one_block(writer) {
                 return Err(Error::Other(format!("{problem}; {NOTHING_WHOLE}")));
             }
-            if self.can_salvage(writer) && !self.allows_partial {
+            if self.can_salvage(writer) && !self.allows_partial && self.has_manifest(writer) {
                 return Err(Error::Incomplete(format!(
                     "{problem}. Use --partial to salvage the records that are whole"
                 )));
@@ -200,28 +200,49 @@ impl Restore<'_> {
         best: &BaseName,
         until: Until,
     ) -> Result<Option<Mirror>, Error> {
-        if until != Until::End || writer.log_end().generation != LOG_START.generation {
+        if self.is_by_record() || writer.log_end().generation != LOG_START.generation {
             return Ok(None);
         }
         let state_of = |base: &BaseName| match self.archive.get_manifest(&writer.id, base) {
             Err(error) if error.is_object_unusable() => Ok(None),
             manifest => manifest.map(|manifest| Some(manifest.state)),
         };
-        // Only the first manifest records the point at which the log begins.
-        let first = state_of(writer.bases.first().unwrap_or(best))?;
+        // Only the first manifest, and the log before it, record the point at which the log begins.
+        let first = match state_of(writer.bases.first().unwrap_or(best))? {
+            None => self.first_log_state(&writer.id)?,
+            first => first,
+        };
         let Some(start) = first.and_then(|state| state.continues) else {
             return Ok(None);
         };
-        let base_end = state_of(best)?.map_or(0, |state| state.mark.last_batch);
+        let base_end = state_of(best)?.map(|state| state.mark.last_batch);
         let retrieved = match self.try_predecessor(download, writer, &start, until) {
-            Err(Error::Unreadable(_)) => return Ok(None),
+            Err(Error::Unreadable(_) | Error::PointNotCovered) => return Ok(None),
             retrieved => retrieved?,
         };
         Ok(retrieved.mirror.filter(|mirror| {
             retrieved.is_complete
                 && mirror.next_log >= best.first_log
-                && mirror.state.mark.last_batch >= base_end
+                && match base_end {
+                    Some(batch) => mirror.state.mark.last_batch >= batch,
+                    None => mirror.state.time_ms >= best.time_ms,
+                }
         }))
+    }
+
+    fn first_log_state(&self, id: &str) -> Result<Option<State>, Error> {
+        let mut first = None;
+        self.archive.for_each_log(id, LOG_START, &mut |log, _| {
+            first = Some(log);
+            false
+        })?;
+        let Some(first) = first else {
+            return Ok(None);
+        };
+        match self.archive.get_log(id, &first, &mut Vec::new()) {
+            Err(error) if error.is_object_unusable() => Ok(None),
+            entry => Ok(Some(entry?.state)),
+        }
     }
 
     /// Downloads the last of `bases` that is whole, with its log.
@@ -239,11 +260,13 @@ impl Restore<'_> {
         };
         let mut first_damaged_base = u64::MAX;
         let mut last_batch_in_bases = 0;
+        let mut is_best_end_known = false;
         for base in bases.iter().rev() {
             if base.number >= first_damaged_base {
                 continue;
             }
             let fetched = self.archive.get_manifest(id, base).and_then(|manifest| {
+                is_best_end_known |= base == best;
                 last_batch_in_bases = manifest.state.mark.last_batch.max(last_batch_in_bases);
                 download.fetch_base(id, base, &manifest, None)
             });
@@ -267,6 +290,7 @@ impl Restore<'_> {
             let loss = self.add_log(download, &mut mirror, best, until)?;
             retrieved.is_complete = loss.is_none()
                 && has_reached_base(&mirror, best)
+                && (is_best_end_known || mirror.state.time_ms >= best.time_ms)
                 && mirror.state.mark.last_batch >= last_batch_in_bases;
             retrieved.damage.extend(loss);
             retrieved.mirror = Some(mirror);

@@ -36,6 +36,14 @@ impl Restore<'_> {
             && writer.state.as_ref().is_ok_and(|state| !state.is_member)
     }
 
+    /// Whether any manifest can be read. A salvage needs one.
+    pub(super) fn has_manifest(&self, writer: &Writer) -> bool {
+        writer
+            .bases
+            .iter()
+            .any(|base| self.archive.get_manifest(&writer.id, base).is_ok())
+    }
+
     /// Whether the newest base has only one block, whose loss leaves nothing to salvage.
     pub(super) fn has_one_block(&self, writer: &Writer) -> bool {
         writer.bases.last().is_some_and(|base| {

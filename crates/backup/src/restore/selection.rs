@@ -291,6 +291,15 @@ impl Restore<'_> {
                 ));
                 break;
             }
+            if earlier.time_ms < time_ms.min(fork.time_ms)
+                && history.has_writes_missing_from(earlier)
+            {
+                self.inform(format!(
+                    "backup {0} lacks its last writes, so its successor is tried; `--from {0}` restores without them",
+                    earlier.id
+                ));
+                break;
+            }
             self.inform(format!(
                 "that time is before backup {} began, so its predecessor is used",
                 history.id

@@ -13,6 +13,7 @@ use menzil_journal::backup::Until;
 use super::follower::{Follower, Round};
 use super::stored::{Mirrors, cluster_states};
 use crate::error::Error;
+use crate::format::State;
 use crate::mirror::{Download, Mirror};
 use crate::names::{BaseName, LogPosition};
 use crate::read_back::no_base_error;
@@ -142,9 +143,12 @@ impl<'a> Follower<'a> {
         };
         let mut writers = Vec::from_iter(&self.view.writers);
         writers.sort_by_key(|writer| std::cmp::Reverse(writer.time_ms));
+        let is_unknown = |writer: &Writer| {
+            writer.has_unknown_end() || (writer.has_base_ahead() && failed.contains(&&*writer.id))
+        };
         let ends: Vec<_> = writers
             .iter()
-            .filter_map(|writer| Some((writer.cluster()?, writer.has_unknown_end())))
+            .filter_map(|writer| Some((writer.cluster()?, is_unknown(writer))))
             .collect();
         cluster.replicas.iter().all(|(group, position)| {
             !exists(group)
@@ -182,7 +186,8 @@ impl<'a> Follower<'a> {
         // download takes.
         let is_optional = followed.is_ok()
             && base.generation == mirror.base.generation
-            && base.first_log <= mirror.next_log;
+            && base.first_log <= mirror.next_log
+            && (self.round == Round::Routine || !self.may_be_ahead(&base, &mirror));
         if is_optional
             && (self.round != Round::Routine || self.damaged_bases.get(id) == Some(&base))
         {
@@ -200,6 +205,15 @@ impl<'a> Follower<'a> {
             Ok(false) => followed,
             replaced => replaced.map(drop),
         }
+    }
+
+    /// Whether a writer's newest base may have records that the mirror's log has not reached.
+    fn may_be_ahead(&self, base: &BaseName, mirror: &Mirror) -> bool {
+        let is_ahead = |state: &State| state.mark.last_batch > mirror.state.mark.last_batch;
+        self.view.writer(&mirror.id).is_some_and(|writer| {
+            writer.state.as_ref().map_or(true, is_ahead)
+                || (writer.has_unknown_end() && base.time_ms > mirror.state.time_ms)
+        })
     }
 
     fn bases(&self, id: &str) -> &[BaseName] {

@@ -144,6 +144,9 @@ impl Standby {
             )));
         };
         self.check_copy(stored, options)?;
+        if self.options.from.is_some() && options.from.is_none() {
+            self.check_unreadable(&stored.source, options)?;
+        }
         match failure {
             Some(reason) if !options.allows_lag => Err(Error::Other(format!(
                 "the standby may be behind: {reason}. Its data ends at {}, and it was last up to \
@@ -154,6 +157,23 @@ impl Standby {
             ))),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Fails if an unreadable backup may be a successor of the history that `standby_from` names.
+    fn check_unreadable(&self, id: &str, options: &PromotionOptions) -> Result<(), Error> {
+        let histories = self.shared.lock().histories.clone();
+        if let Some(own) = histories.iter().find(|history| history.id == id)
+            && let Some(other) = histories
+                .iter()
+                .find(|other| other.error.is_some() && !own.outranks(other))
+        {
+            return Err(Error::Ambiguous(format!(
+                "the standby's backup may have been replaced by {}\nTo promote the standby and give up \
+                 the writes of other backups, run `{options} --from {id}`",
+                other.describe()
+            )));
+        }
+        Ok(())
     }
 
     /// Checks that the copy is of the right history, and can become a complete server.
@@ -215,8 +235,13 @@ impl Standby {
         warnings: Vec<String>,
         prepare: PrepareFn<'_>,
     ) -> Result<RestoreOutcome, Error> {
-        let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
-        let plan = plan(&cluster_states(&stored.mirrors), None);
+        let mut mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
+        // Of equal replicas, the plan takes the first.
+        mirrors.sort_by_key(|mirror| !mirror.state.is_ahead_of_log());
+        let states = mirrors
+            .iter()
+            .filter_map(|mirror| mirror.state.cluster.as_ref());
+        let plan = plan(&states.collect::<Vec<_>>(), None);
         let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::PointNotCovered);
         let mut damage = Vec::new();
         let mut staged = self.stage(mirror(plan.primary)?, options, &mut damage)?;

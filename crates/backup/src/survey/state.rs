@@ -10,9 +10,36 @@ use crate::tail::Tail;
 /// The maximum number of damaged objects that are tried in the search for a writer's last state.
 const DAMAGED_OBJECTS_MAX: usize = 16;
 
-/// Reads the state of the newest undamaged log object, or else of the newest undamaged base. Sets
-/// `tail` if newer objects are damaged. `is_damage` decides which errors count as damage.
+/// Reads the state at the end of the last of `bases` and its `logs`. Sets `tail` if damaged objects
+/// may have later records. `is_damage` decides which errors count as damage.
 pub(crate) fn last_state(
+    archive: &Archive,
+    id: &str,
+    bases: &[BaseName],
+    logs: &Logs,
+    tail: &mut Tail,
+    is_damage: fn(&Error) -> bool,
+) -> Result<State, Error> {
+    let mut state = newest_readable_state(archive, id, bases, logs, tail, is_damage)?;
+    // A base is uploaded beside the log, so it can end after the last log object.
+    if let Some(base) = bases.last()
+        && !logs.is_empty()
+        && logs.iter().all(|(log, _)| log.time_ms < base.time_ms)
+    {
+        match archive.get_manifest(id, base) {
+            Ok(manifest) if manifest.state.mark.last_batch > state.mark.last_batch => {
+                state.mark = manifest.state.mark
+            }
+            Ok(_) => {}
+            Err(error) if error.is_object_unusable() => *tail = Tail::Damaged(error),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(state)
+}
+
+/// Reads the state of the newest undamaged log object, or else of the newest undamaged base.
+fn newest_readable_state(
     archive: &Archive,
     id: &str,
     bases: &[BaseName],
@@ -35,10 +62,7 @@ pub(crate) fn last_state(
         match state {
             Err(error) if is_damage(&error) => first_error = first_error.or(Some(error)),
             state => {
-                // A base has no records that its log does not also get.
-                if let Some(error) = first_error
-                    && !logs.is_empty()
-                {
+                if let Some(error) = first_error {
                     *tail = Tail::Damaged(error);
                 }
                 return state;
@@ -47,4 +71,3 @@ pub(crate) fn last_state(
     }
     Err(first_error.unwrap_or_else(|| Error::Unreadable(format!("{id}/base/ has no manifest"))))
 }
-

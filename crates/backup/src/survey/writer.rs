@@ -115,6 +115,10 @@ impl Writer {
         }
         if is_continued
             && let Some(log) = last
+            && self
+                .bases
+                .last()
+                .is_some_and(|base| base.time_ms <= log.time_ms)
             && let Ok(entry) = archive.get_log(&self.id, &log, &mut Vec::new())
         {
             self.state = Ok(entry.state);
@@ -225,6 +229,11 @@ impl Writer {
     /// Whether the writer's newest objects are damaged or inaccessible.
     pub(crate) fn has_unknown_end(&self) -> bool {
         matches!(self.tail, Tail::Damaged(_)) || self.is_refused()
+    }
+
+    /// Whether the newest base has batches that the log has not reached.
+    pub(crate) fn has_base_ahead(&self) -> bool {
+        self.state.as_ref().is_ok_and(State::is_ahead_of_log)
     }
 
     /// Whether the writer has unknown records that a backup which ends at `time_ms` may lack.
