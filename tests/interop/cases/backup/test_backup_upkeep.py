@@ -1,6 +1,5 @@
 """A running backup meets a rolled-back volume, an unreadable neighbour, a locked base or a block that changes later."""
 
-import contextlib
 import json
 import os
 
@@ -10,30 +9,10 @@ from command_line import menzil
 from support.backups import directory, is_healthy, key_file, lose, read, save, status, write  # noqa: F401
 from support.mock_store import site, store  # noqa: F401
 from support.polling import until
+from support.volume_snapshots import files_of, roll_back, take_snapshot
 
 QUICK = {"backup_interval_ms": 100, "backup_verify_seconds": 1, "backup_verify_bytes_per_second": 1 << 30}
 KMS = "KMS.DisabledException"
-
-
-def files_of(node):
-    files = {}
-    for path in node.data.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            if path.is_file():
-                files[path] = path.read_bytes()
-    return files
-
-
-def take_snapshot(node):
-    return until(lambda: (files := files_of(node)) == files_of(node) and files, "an unchanged directory")
-
-
-def roll_back(node, snapshot):
-    """Writes the files in place, so that the directory is not recognised as a copy."""
-    for path in files_of(node).keys() - snapshot.keys():
-        path.unlink()
-    for path, content in snapshot.items():
-        path.write_bytes(content)
 
 
 def start_read_back(site, store):
