@@ -14,6 +14,7 @@
 mod choice;
 mod descent;
 pub(crate) mod facts;
+mod rollback;
 mod start;
 mod summary;
 #[cfg(test)]
@@ -82,6 +83,7 @@ impl Account {
             self.accounted_batch = other.accounted_batch;
             self.end_ms = other.end_ms;
         }
+        self.is_rolled_back |= other.is_rolled_back;
         self.depth = self.depth.max(other.depth);
     }
 }

@@ -15,6 +15,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use menzil_base::clock::system_ms;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -58,11 +59,16 @@ pub(crate) struct PreviousIdentity {
 
 /// The last uploads that a data directory has begun.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct BegunUploads {
     /// The position after the last log object.
     log_end: LogPosition,
     /// The number of the last base.
     base: u64,
+    /// The last journal batch in these objects. That of a base is added after its upload.
+    pub(crate) last_batch: u64,
+    /// When the last of them was recorded.
+    pub(crate) time_ms: u64,
 }
 
 impl BegunUploads {
@@ -170,12 +176,20 @@ impl Identity {
         self.store()
     }
 
-    /// Records that the store may have the log before `log_end`, and `base`. The run must have
-    /// been recorded. If the write fails, the next start may begin a separate backup.
-    pub(crate) fn record_begun(&mut self, log_end: LogPosition, base: Option<BaseName>) {
+    /// Records that the store may have the log before `log_end`, `base`, and the journal up to
+    /// `last_batch`. The run must have been recorded. If the write fails, the next start may begin
+    /// a separate backup.
+    pub(crate) fn record_begun(
+        &mut self,
+        log_end: LogPosition,
+        base: Option<BaseName>,
+        last_batch: u64,
+    ) {
         let begun = self.begun.get_or_insert_default();
         begun.log_end = begun.log_end.max(log_end);
         begun.base = begun.base.max(base.map_or(0, |base| base.number));
+        begun.last_batch = begun.last_batch.max(last_batch);
+        begun.time_ms = system_ms();
         // A write in place needs one sync, and usually changes no metadata.
         let _ = self.overwrite().or_else(|_| self.store());
     }

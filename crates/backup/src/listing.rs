@@ -50,6 +50,10 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     }
     match choose(&histories) {
         Choice::Nothing => {}
+        Choice::One(history) if history.is_rolled_back => lines.push(format!(
+            "There is no default: {}",
+            history.describe_rollback(&writers, "")
+        )),
         Choice::One(history) => {
             lines.extend(
                 history

@@ -41,6 +41,8 @@ pub enum Relation {
     Replaced,
     /// The two have a common ancestor, and clients have written to both.
     Diverged,
+    /// The store also has the backups of this cluster from before most members were rolled back.
+    RolledBack,
     /// This server started empty beside the other history.
     StartedEmpty,
     /// The other history belongs to another server, or cannot be read.
@@ -289,6 +291,9 @@ impl Relation {
             Self::Diverged => {
                 "clients have written both to this server and to one that it replaced or that replaced it: a restore needs --from"
             }
+            Self::RolledBack => {
+                "most members were rolled back to older copies of their data: a restore needs --from until the cluster has a new backup_url"
+            }
             Self::StartedEmpty => {
                 "this server started empty, but backup_url has other backups: see `menzil restore --list`"
             }
@@ -306,6 +311,14 @@ fn is_fellow_member(writer: &Writer, own: &State) -> bool {
 }
 
 fn find_rival(own: &Summary, all: &[Summary]) -> Option<Rival> {
+    if own.is_rolled_back {
+        return Some(Rival {
+            relation: Relation::RolledBack,
+            id: own.id.clone(),
+            description: "the members' backups from before the rollback".to_owned(),
+            is_default: false,
+        });
+    }
     let mut candidates = match choose(all) {
         Choice::Nothing => return None,
         Choice::One(history) => vec![history],
@@ -314,10 +327,14 @@ fn find_rival(own: &Summary, all: &[Summary]) -> Option<Rival> {
     let is_default = candidates.len() == 1;
     let is_candidate = candidates.iter().any(|history| history.id == own.id);
     candidates.retain(|history| history.id != own.id);
+    // The backup of a copy's original is related even if it has another key.
+    let is_related = |other: &Summary| {
+        own.is_related_to(other) || (own.origin == Origin::Copy && own.descends_from(&other.id))
+    };
     let other = candidates
         .into_iter()
-        .max_by_key(|history| own.is_related_to(history))?;
-    let relation = match (own.is_related_to(other), is_candidate) {
+        .max_by_key(|history| is_related(history))?;
+    let relation = match (is_related(other), is_candidate) {
         (true, true) => Relation::Diverged,
         (true, false) => Relation::Replaced,
         (false, _) if !other.has_data() => return None,

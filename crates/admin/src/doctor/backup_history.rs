@@ -52,6 +52,7 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
             Kind::BackupConflict,
             "Clients have written both to this server and to another copy of its data, so a restore refuses to choose",
         ),
+        Relation::RolledBack => return rollback_finding(url, store),
         Relation::StartedEmpty => (
             Kind::StartedEmpty,
             "This server started without data although there were other backups, and a restore does not take its backup by default",
@@ -84,6 +85,18 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
     );
     let is_serious = matches!(rival.relation, Relation::Replaced | Relation::Diverged);
     Finding::new(kind, "backup_url", text, fix).serious_if(is_serious)
+}
+
+fn rollback_finding(url: &str, store: &str) -> Finding {
+    let text = format!(
+        "Most members were rolled back to older copies of their data. {} has backups from before and after that, so a restore refuses to choose.",
+        quoted(url)
+    );
+    let fix = format!(
+        "Give every member a new `backup_url`. To recover what the rollback discarded, choose a \
+         backup from `menzil restore {store} --list`."
+    );
+    Finding::new(Kind::BackupConflict, "backup_url", text, fix).serious_if(true)
 }
 
 fn removable_finding(

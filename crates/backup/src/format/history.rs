@@ -89,6 +89,9 @@ pub(crate) struct Account {
     /// The time in the key of the writer's last object. It shows whether a writer that cannot be
     /// read has continued.
     pub(crate) end_ms: u64,
+    /// Whether an outdated copy or snapshot of the writer's directory was started.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_rolled_back: bool,
     /// The accounts with the lowest depth are dropped first.
     pub(crate) depth: u64,
 }

@@ -92,6 +92,36 @@ impl Descent {
         self
     }
 
+    /// Claims the ancestor `id` only up to `last_batch` and `end_ms`. The later changes in the
+    /// journal become this history's own.
+    pub(crate) fn limit(mut self, id: &str, last_batch: u64, end_ms: u64) -> Self {
+        let Some(account) = self.0.others.get_mut(id) else {
+            return self;
+        };
+        account.contained_batch = account.contained_batch.min(last_batch);
+        account.accounted_batch = account.accounted_batch.min(last_batch);
+        account.end_ms = account.end_ms.min(end_ms);
+        if let Some(writes) = &mut account.writes {
+            let own = &mut self.0.writes;
+            if writes.last_batch > last_batch {
+                own.last_batch = std::mem::replace(&mut writes.last_batch, last_batch);
+                own.is_uncertain = true;
+            }
+            if writes.minor_batch > last_batch {
+                own.minor_batch = std::mem::replace(&mut writes.minor_batch, last_batch);
+            }
+        }
+        self
+    }
+
+    /// Records that the ancestor `id` has uploaded more than this directory has.
+    pub(crate) fn roll_back(mut self, id: &str) -> Self {
+        if let Some(account) = self.0.others.get_mut(id) {
+            account.is_rolled_back = true;
+        }
+        self
+    }
+
     /// Records an operator's decision against what these histories have so far.
     pub(crate) fn give_up(mut self, histories: &[Summary]) -> Self {
         for history in histories {

@@ -25,6 +25,8 @@ pub(crate) struct Summary {
     pub(crate) depth: u64,
     /// Whether the history or an ancestor started empty beside other backups.
     pub(crate) has_empty_start: bool,
+    /// Whether this is a cluster with backups from both before and after a rollback.
+    pub(crate) is_rolled_back: bool,
     pub(super) replaced_until_ms: u64,
     /// The writer of the server of which a single backup was taken.
     taken_of: Option<String>,
@@ -53,7 +55,7 @@ impl Summary {
             origin: Origin::Join,
             ..Self::default()
         };
-        for (id, state) in states {
+        for &(id, state) in &states {
             let mut history = History::of(state);
             // A member does not count the data that it receives when it joins.
             if lacks_founder {
@@ -61,6 +63,7 @@ impl Summary {
             }
             summary.add(id, state, history);
         }
+        summary.is_rolled_back = summary.has_rolled_back_majority(&states);
         summary
     }
 
@@ -140,6 +143,7 @@ impl Summary {
             contained_batch: last_batch,
             accounted_batch: last_batch,
             end_ms: state.time_ms,
+            is_rolled_back: false,
             depth: history.depth,
         };
         for (id, account) in history.others.into_iter().chain([(id.to_owned(), own)]) {
@@ -160,7 +164,7 @@ impl Summary {
             .filter_map(|id| self.accounts.get(id)?.writes)
     }
 
-    fn account(&self, id: &str) -> Account {
+    pub(super) fn account(&self, id: &str) -> Account {
         self.accounts.get(id).copied().unwrap_or_default()
     }
 

@@ -110,6 +110,13 @@ impl Restore<'_> {
         }
         writers.retain(|writer| writer.source_id() == chosen.id);
         let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
+        if chosen.is_rolled_back && named_index.is_none() {
+            // A command that names the cluster cannot take the option a second time.
+            let command = if from.is_some() { "" } else { command };
+            return Err(Error::Ambiguous(
+                chosen.describe_rollback(&writers, command),
+            ));
+        }
         Ok(Some(Selection {
             unrivalled_ms: last_unrecorded_end_ms(head, &all, &unfinished),
             writers,

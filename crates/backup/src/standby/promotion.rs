@@ -199,6 +199,11 @@ impl Standby {
                  address that it will have as the first member of a new cluster"
                     .to_owned()
             }
+            _ if summarize(&stored.mirrors).is_rolled_back && !options.allows_partial => format!(
+                "most members were rolled back to older copies of their data, so each virtual host \
+                 lacks the writes from either before or after that: choose with `menzil restore`, \
+                 or accept either with `{options} --partial`"
+            ),
             _ if !missing.is_empty() && !options.allows_partial => format!(
                 "no member's backup has the virtual hosts {missing:?}: set backup_url on every \
                  member, or let them start empty with `{options} --partial`"

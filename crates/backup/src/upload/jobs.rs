@@ -212,9 +212,11 @@ impl Jobs {
             // of the log, so that no data falls between the base and the next log object.
             let base = uploader.node.journal.start_base_backup()?;
             let upload = self.begin_base(uploader, log, is_cancelled);
-            reporter
-                .identity
-                .record_begun(log.position, Some(upload.name));
+            reporter.identity.record_begun(
+                log.position,
+                Some(upload.name),
+                log.state.mark.last_batch,
+            );
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
                 Outcome::Base(
                     upload
@@ -375,6 +377,10 @@ impl Jobs {
     ) {
         match outcome {
             Outcome::Base(Ok((name, manifest))) => {
+                let last_batch = manifest.state.mark.last_batch;
+                reporter
+                    .identity
+                    .record_begun(name.log_start(), Some(name), last_batch);
                 self.record_new_base(uploader, name, &manifest);
                 reporter.record_base_result(None);
             }

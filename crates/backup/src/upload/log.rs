@@ -381,7 +381,9 @@ impl<'a> LogUploader<'a> {
         self.buffer.extend_from_slice(&length.to_be_bytes());
         let effort = self.effort(tail);
         self.uploader.archive.seal(&key, &mut self.buffer, effort)?;
-        reporter.identity.record_begun(self.position.next(), None);
+        reporter
+            .identity
+            .record_begun(self.position.next(), None, entry.state.mark.last_batch);
         let bytes = self.put_with_retries(&key, tail, reporter)?;
 
         self.uploader

@@ -102,9 +102,11 @@ pub(super) fn resume_upload<'a>(
     let id = reporter.identity.id.clone();
     state.history = Some(reporter.history.connect(&id, &state.mark)?);
     reporter.identity.record_run(run, newest.last_run())?;
-    reporter
-        .identity
-        .record_begun(position, newest.bases.last().copied());
+    reporter.identity.record_begun(
+        position,
+        newest.bases.last().copied(),
+        state.mark.last_batch,
+    );
     let bytes_since_base = newest.logs.iter().map(|(_, bytes)| bytes).sum();
     inventory.lock().connect(&id, &newest.bases, position);
     let jobs = Jobs::new(newest.bases, position.generation, bytes_since_base);
@@ -138,9 +140,7 @@ fn read_or_replace_backup(
             "the store does not have this server's backup: starting a new one",
             fields,
         );
-        reporter
-            .history
-            .record_missing_backup(&reporter.identity.id);
+        reporter.history.record_missing_backup(&reporter.identity);
         reporter.identity.assign_new_id();
         newest = NewestObjects::default();
     }

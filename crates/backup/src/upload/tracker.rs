@@ -177,13 +177,14 @@ impl<'a> HistoryTracker<'a> {
         Ok(())
     }
 
-    /// Records that the store has no base of the backup `id`, which therefore takes a new ID.
-    pub(super) fn record_missing_backup(&mut self, id: &str) {
+    /// Records that the store has no base of this backup, which therefore takes a new ID.
+    pub(super) fn record_missing_backup(&mut self, identity: &Identity) {
         self.next_origin = Origin::NewStore;
+        self.file.begun = identity.begun;
         let data_dir = &self.uploader.node.settings.data_dir;
         if has_used_store(data_dir, self.uploader.archive) {
             // The loss is also logged, in case the file cannot be written.
-            let _ = fs::write(data_dir.join(VANISHED_FILE), id);
+            let _ = fs::write(data_dir.join(VANISHED_FILE), &identity.id);
         }
     }
 
@@ -326,6 +327,20 @@ impl<'a> HistoryTracker<'a> {
             state.time_ms = self.file.state.time_ms;
         }
         let mut descent = Descent::new(origin, &Summary::of_states([(&*old_id, &state)]));
+        if old.is_none()
+            && let Some(begun) = self.file.begun
+        {
+            // If this directory is a snapshot, the old writer has continued in another store.
+            let recorded = &self.file.state;
+            descent = descent.limit(
+                &old_id,
+                begun.last_batch.max(recorded.mark.last_batch),
+                begun.time_ms.max(recorded.time_ms),
+            );
+        }
+        if is_outdated && !has_old_end {
+            descent = descent.roll_back(&old_id);
+        }
         if origin == Origin::Repair {
             descent = descent.cut(state.time_ms);
         }

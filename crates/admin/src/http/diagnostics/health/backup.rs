@@ -32,7 +32,7 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
             "the backup has not been verified yet".to_owned()
         }
         BackupState::Current => match status.rival.map(|rival| rival.relation) {
-            Some(relation @ (Relation::Replaced | Relation::Diverged)) => {
+            Some(relation @ (Relation::Replaced | Relation::Diverged | Relation::RolledBack)) => {
                 relation.describe().to_owned()
             }
             // Unrelated servers may share a store.
