@@ -4,9 +4,11 @@ import concurrent.futures
 import re
 import time
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
+import management
 import rawamqp
 from cluster import Cluster, group
 from command_line import binary
@@ -64,6 +66,37 @@ def test_a_promotion_of_five_seconds_closes_nothing_and_delays_no_other_virtual_
         assert cluster.leader("slow") is successor
         assert [group(successor.status(), vhost)["term"] - term for vhost, term in terms.items()] == [0, 1]
         assert metric(cluster, "menzil_cluster_transient_losses_total") == 0
+
+
+def test_a_close_does_not_overlook_a_connection_between_two_leaders(monkeypatch, tmp_path):
+    if DELAYED.encode() not in Path(binary()).read_bytes():
+        pytest.skip("only a debug build can delay a promotion")
+    monkeypatch.setenv("MENZIL_TEST_SLOW_PROMOTIONS", str(tmp_path))
+    monkeypatch.setenv("MENZIL_TEST_SLOW_EXPORTS", str(tmp_path / "export"))
+    timeouts = ["cluster_node_timeout_ms=5000", "cluster_leader_wait_seconds=600"]
+    with concurrent.futures.ThreadPoolExecutor() as pool, Cluster(3, timeouts) as cluster:
+        cluster[0].api("PUT", "users/app", {"password": "app-password", "tags": "monitoring"})
+        add_vhost(cluster[0], "slow")
+        cluster.wait_until_replicated()
+        leader, (entry, successor) = cluster.leader("slow"), cluster.followers("slow")
+        conn, _ = with_transient_message(entry, "slow")
+        path = "connections/" + quote(until(lambda: entry.api("GET", "connections"))[0]["name"])
+        (tmp_path / "export").touch()
+        (tmp_path / "slow").touch()
+        slow_move = pool.submit(move, "slow", successor)
+        until(lambda: EXPORT_DELAYED in leader.log, "the export to begin")
+        statuses = [entry.api().request("DELETE", path).status]
+
+        (tmp_path / "export").unlink()
+        until(lambda: DELAYED in successor.log, "the promotion to begin")
+        app = management.Api(*leader.address("http"), "app", "app-password")
+        own_close = pool.submit(app.request, "DELETE", "connections/username/app")
+        statuses += [entry.api().request("DELETE", path).status, own_close.result().status]
+        (tmp_path / "slow").unlink()
+        slow_move.result()
+        assert statuses == [503] * 3
+        until(lambda: entry.api().request("DELETE", path).status != 503, "the close")
+        conn.expect_connection_close(320, "Closed via management", timeout=WAIT)
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])

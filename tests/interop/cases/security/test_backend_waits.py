@@ -206,6 +206,8 @@ def test_a_close_during_a_move_executes_the_arrived_input(nodes, gate, amqp):  #
     assert ready_count(amqp(entry), 1, "q") == 1
 
 
+# The request waits for the delayed promotion, so the relay must wait longer than that.
+@pytest.mark.parametrize("nodes", [{"stop_seconds": 120}], indirect=True)
 def test_a_close_while_the_relay_waits_executes_the_arrived_input(nodes, promotion_hold, amqp):  # noqa: F811
     entry, successor = nodes.followers("held")
     conn = amqp(entry, vhost="held", **APP)

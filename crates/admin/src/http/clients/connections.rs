@@ -12,6 +12,7 @@ use menzil_base::{host, log, tls};
 use menzil_model::text_of;
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 use tokio::time::{Instant, sleep};
 
@@ -90,6 +91,9 @@ pub(crate) async fn close(
         .respond_with(move |request, _| {
             let connection = find(request, &name)?;
             require_allowed(may_close(&request.caller, &connection), ACCESS_DENIED)?;
+            // A connection that a move has already exported would never see the request.
+            let shard = &connection.shard;
+            let _admission = shard.admit_request().ok_or_else(|| moving_error(shard))?;
             record_close(request, &connection);
             close_all(&request.caller, [connection], &headers)
         })
@@ -110,22 +114,22 @@ pub(crate) async fn close_of_user(
         request.caller.has_tag(Tag::Administrator) || request.caller.name() == user,
         ACCESS_DENIED,
     )?;
-    // An administrator's request reaches detached clients through their relays.
-    if !request.caller.has_tag(Tag::Administrator) {
+    // This node relays some clients to the leader of their virtual host. Relayed clients that still
+    // wait for a leader are not among the listed connections, so they are closed separately.
+    if let Some(cluster) = &request.node.cluster
+        && request.caller.has_tag(Tag::Administrator)
+    {
+        cluster
+            .relays
+            .close_user_clients(user.as_bytes(), &close_reason(&headers));
+        // A client may be restored before its entry node gets this request. That node closes the
+        // clients that stay detached.
+        let _ = await_detached_clients(&request).await;
+    } else {
         await_detached_clients(&request).await?;
     }
     request
         .respond_with(move |request, _| {
-            // This node relays some clients to the leader of their virtual host. Relayed clients
-            // that still wait for a leader are not among the listed connections, so they are closed
-            // separately.
-            if let Some(cluster) = &request.node.cluster
-                && request.caller.has_tag(Tag::Administrator)
-            {
-                cluster
-                    .relays
-                    .close_user_clients(user.as_bytes(), &close_reason(&headers));
-            }
             close_all(&request.caller, user_connections(request, &user), &headers)
         })
         .await
@@ -144,14 +148,18 @@ async fn await_detached_clients(request: &ReadRequest) -> Result<(), ApiError> {
         .find(|shard| shard.detached_count() > 0)
     {
         if shard.commit_progress.has_ended() || Instant::now() >= deadline {
-            return Err(ApiError::unavailable(format_args!(
-                "the connections of vhost '{}' are moving to another leader; try again",
-                shard.name
-            )));
+            return Err(moving_error(shard));
         }
         sleep(RESTORATION_CHECK_INTERVAL).await;
     }
     Ok(())
+}
+
+fn moving_error(shard: &ShardDriver) -> ApiError {
+    ApiError::unavailable(format_args!(
+        "the connections of vhost '{}' are moving to another leader; try again",
+        shard.name
+    ))
 }
 
 /// Writes the audit record of a close. Every node gets the request, but only the node that has the

@@ -5,12 +5,14 @@
 //! Invariant: only one node's part covers each virtual host, and the headers of the merged response
 //! name any virtual hosts and nodes that are missing.
 
+mod closing;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use axum::http::HeaderValue;
 use axum::http::request::Parts as RequestHead;
+use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use bytes::Bytes;
 use menzil_cluster::NodeId;
@@ -26,6 +28,7 @@ use super::{
 };
 use crate::http::prelude::*;
 use crate::http::response::list::ListPart;
+use crate::http::routes::matches;
 
 /// The response header that names the nodes that did not answer.
 const MISSING_NODES_HEADER: &str = "menzil-missing-nodes";
@@ -50,7 +53,14 @@ pub(super) async fn collect_and_merge(
     mut head: RequestHead,
 ) -> Reply {
     let cluster = dispatcher.cluster()?;
-    let mut gathered = collect_parts(dispatcher, cluster, strategy, &head).await?;
+    let is_delete = head.method == Method::DELETE;
+    let mut gathered = if is_delete && strategy == MergeStrategy::Owner {
+        closing::close_by_name(dispatcher, cluster, &head).await?
+    } else if is_delete && matches("/api/connections/username/{user}", head.uri.path()) {
+        closing::close_by_user(dispatcher, cluster, &head).await?
+    } else {
+        collect_parts(dispatcher, cluster, strategy, &head).await?
+    };
 
     // Ask this node again, with an empty list of virtual hosts, in two cases. If its part failed,
     // the fields that describe the node itself are still needed. And `/api/vhosts` lists even the
