@@ -13,6 +13,9 @@ use crate::message::{LOST_NODES_MAX, Ping};
 /// For how long a reported index counts. Nodes repeat their claims every second, but releases up
 /// to 0.3 send only pings to a node that they do not hear.
 const CLAIMED_INDEX_TICKS_MAX: usize = 60;
+/// For how long one node must reach fewer nodes than another before that counts as a broken link.
+/// Nodes do not notice a crash or a restart at the same moment.
+pub(crate) const CUT_OFF_TICKS: u32 = 40;
 
 pub(crate) struct Nodes {
     pub(crate) local_id: NodeId,
@@ -33,6 +36,8 @@ struct Peer {
     claims: BTreeMap<GroupId, (Claim, u64)>,
     /// Ticks since those claims arrived.
     claims_age_ticks: usize,
+    /// For how many ticks it has reached fewer nodes than this node does.
+    cut_off_ticks: u32,
 }
 
 impl Peer {
@@ -119,6 +124,12 @@ impl Nodes {
         u8::try_from(lost).unwrap_or(u8::MAX).min(LOST_NODES_MAX)
     }
 
+    pub(crate) fn has_broken_link(&self, node: NodeId) -> bool {
+        self.others
+            .get(&node)
+            .is_some_and(|peer| peer.cut_off_ticks >= CUT_OFF_TICKS)
+    }
+
     fn ping(&self, node: NodeId) -> Option<Ping> {
         self.others.get(&node)?.ping.map(|(ping, _)| ping)
     }
@@ -153,7 +164,18 @@ impl Nodes {
     /// ticks.
     pub(crate) fn tick(&mut self, silent_ticks_max: usize) -> Vec<NodeId> {
         let mut silent = Vec::new();
+        // The maximum is left out, because releases up to 0.3 always report it.
+        let higher_counts = self.lost_count(self.local_id) + 1..LOST_NODES_MAX;
         for (id, peer) in &mut self.others {
+            let is_cut_off = peer.is_alive()
+                && peer
+                    .ping
+                    .is_some_and(|(ping, _)| higher_counts.contains(&ping.lost_nodes));
+            peer.cut_off_ticks = if is_cut_off {
+                peer.cut_off_ticks.saturating_add(1)
+            } else {
+                0
+            };
             peer.claims_age_ticks = peer.claims_age_ticks.saturating_add(1);
             if let Some(silent_ticks) = &mut peer.silent_ticks {
                 *silent_ticks += 1;

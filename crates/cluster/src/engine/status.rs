@@ -76,6 +76,11 @@ impl<D: Disk> Engine<D> {
         self.context.nodes.is_alive(node)
     }
 
+    /// Whether that node has for some time reached fewer nodes than this one.
+    pub fn has_broken_link(&self, node: NodeId) -> bool {
+        self.context.nodes.has_broken_link(node)
+    }
+
     /// Whether that node's disk could take more messages at its last ping.
     pub fn has_disk_space(&self, node: NodeId) -> bool {
         self.context.nodes.has_disk_space(node)

@@ -14,7 +14,7 @@ use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, LogPosition};
-use crate::nodes::Nodes;
+use crate::nodes::{CUT_OFF_TICKS, Nodes};
 use crate::proposal::Urgency;
 
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
@@ -23,9 +23,6 @@ const STALL_TICKS: u64 = 60;
 const ALARM_PLAN_TICKS: u64 = 4;
 /// Ticks that one batch of commands may take before the leader gives way: one minute.
 const BATCH_TICKS_MAX: u64 = 1200;
-/// For how long another voter must reach more nodes before it gets the catalog. Nodes do not notice
-/// a crash or a restart at the same moment.
-const CUT_OFF_TICKS: u32 = 40;
 
 /// Whether a transfer is planned again if the host cancels it. Only a required transfer is planned
 /// again.

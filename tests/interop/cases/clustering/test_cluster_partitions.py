@@ -134,6 +134,15 @@ def test_a_leader_without_the_catalog_gives_its_virtual_host_to_a_node_that_has_
     assert serves(first, "a")
     conn.expect_connection_close(320, timeout=WAIT_SECONDS)
 
+    successor = third if group(first.status(), "a")["leader"] == third.name else fourth
+
+    def is_return_refused():
+        answer = successor.api().request("POST", "cluster/transfers", {"vhost": "a", "node": leader.name})
+        return b"does not reach a leader of the catalog" in answer.body
+
+    until(is_return_refused, "the refusal of a move to the node without the catalog")
+    assert serves(first, "a")
+
 
 @in_namespaces(3)
 def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
@@ -148,6 +157,7 @@ def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
     time.sleep(12)  # A node without the catalog would close its virtual hosts in this time.
     conn.channel(1)
     assert serves(leader, "a") and serves(first, "/")
+    assert "repair the network between the other nodes" in third.ctl("drain", code=69)
 
 
 @in_namespaces(3)

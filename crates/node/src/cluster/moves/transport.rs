@@ -30,7 +30,7 @@ use menzil_model::{ConnectionId, text_of};
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::progress::{CHECK_INTERVAL, unless_stalled};
 use super::{obstacles, promotion};
@@ -50,6 +50,9 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 pub(super) const GROWTH_BYTES_MAX: u64 = 64 << 20;
 /// How long the receiver waits for more data. The sender is silent while it pauses its clients.
 const RECEIVE_TIMEOUT: Duration = Duration::from_mins(2);
+/// A successor waits for contact with the catalog's leader for five seconds.
+const CATALOG_CHECKS_MAX: u32 = 500;
+const CATALOG_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 const ACCEPTED: u8 = 0;
 const DISABLED: u8 = 1;
@@ -230,7 +233,7 @@ async fn handle_connection(
     mut stream: Box<PeerStream>,
 ) {
     let received = async {
-        match receive(node, &mut stream).await {
+        match receive(node, cluster, &mut stream).await {
             Ok(received) => Some(received),
             Err(refusal) => {
                 send_refusal(&mut stream, refusal).await;
@@ -265,6 +268,7 @@ async fn send_refusal(stream: &mut PeerStream, refusal: Refusal) {
 /// memory.
 async fn receive(
     node: &Node,
+    cluster: &Cluster,
     stream: &mut PeerStream,
 ) -> Result<(GroupId, Handoff, impl Send + use<>), Refusal> {
     let offer = unless_silent(read_frame(stream, MESSAGE_BYTES_MAX)).await?;
@@ -290,6 +294,9 @@ async fn receive(
     let reserved = receiver
         .work(node.moves.receive_budget.reserve(bytes))
         .await?;
+    receiver
+        .work(await_current_catalog(node, cluster))
+        .await??;
     receiver.answer(ACCEPTED).await?;
     let decoder = if version == VERSION {
         receiver.read_copy().await?
@@ -305,12 +312,33 @@ async fn receive(
     let (position, clients) =
         decode_clients(term, &clients).ok_or_else(|| unreadable("the clients' state"))?;
     let shard = receiver.await_decoding(decoding).await?;
+    receiver
+        .work(await_current_catalog(node, cluster))
+        .await??;
     let handoff = Handoff {
         position,
         shard: ShardState::Decoded(Box::new(shard)),
         clients,
     };
     Ok((GroupId(group), handoff, reserved))
+}
+
+/// Fails unless this node is in contact with the catalog's leader, without which it would soon have
+/// to give up the virtual host. It waits first, because the catalog may be moving too.
+async fn await_current_catalog(node: &Node, cluster: &Cluster) -> Result<(), Refusal> {
+    for _ in 0..CATALOG_CHECKS_MAX {
+        let is_current = cluster
+            .check_catalog_current(node.clock.uptime_ms())
+            .is_ok()
+            && cluster.engine().is_up_to_date(GroupId::CATALOG);
+        if is_current {
+            return Ok(());
+        }
+        sleep(CATALOG_CHECK_INTERVAL).await;
+    }
+    Err(Refusal::Refused(
+        "the next leader does not reach a leader of the catalog".to_owned(),
+    ))
 }
 
 /// Checks that this node can accept a handoff of about `bytes`.

@@ -39,6 +39,8 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
     let view = cluster.view();
     let placements = catalog.placements();
     let local_id = cluster.local_id();
+    let mut cut_off = view.live_nodes.clone();
+    cut_off.retain(|id| cluster.engine().has_broken_link(*id));
     let is_critical = |group: GroupId| {
         // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
@@ -48,9 +50,21 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
             (None, None) => return false,
         };
         let is_alive = |id: NodeId| view.live_nodes.contains(&id);
+        // Only one end of a broken link between voters can count towards their quorum.
+        let other_ends: Vec<_> = members
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| cut_off.contains(id))
+            .skip(1)
+            .collect();
         let remains_available = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
-            id != local_id && is_alive(id) && !is_behind && !absent.contains(&id)
+            id != local_id
+                && is_alive(id)
+                && !is_behind
+                && !absent.contains(&id)
+                && !other_ends.contains(&id)
         };
         members.voters.contains(&local_id)
             && members.has_quorum(is_alive)
@@ -60,9 +74,13 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
     let Some(groups) = describe_groups(&catalog, is_critical) else {
         return Ok(());
     };
+    let remedy = if cut_off.len() > 1 {
+        "repair the network between the other nodes"
+    } else {
+        "start or revive the other nodes and run `menzil ctl await_online_quorum_plus_one`"
+    };
     Err(format!(
-        "{action} {} would lose the quorum of {groups}: start or revive the other nodes and \
-             run `menzil ctl await_online_quorum_plus_one`, or use --force",
+        "{action} {} would lose the quorum of {groups}: {remedy}, or use --force",
         cluster.peers.me().name
     ))
 }

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use crate::cluster::operations::recovery;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::feature_level;
 
 /// The longest time without contact that is not a gap.
 pub(super) const SILENCE_MS_MAX: u64 = 3000;
@@ -51,8 +52,12 @@ impl CatalogContact {
         now_ms: u64,
         has_ticked: bool,
     ) -> bool {
-        let previous_ms = self.last_contact_ms.replace(now_ms);
-        if previous_ms.is_some_and(|previous_ms| now_ms > previous_ms + SILENCE_MS_MAX) {
+        let follows_gap = match self.last_contact_ms.replace(now_ms) {
+            Some(previous_ms) => now_ms > previous_ms + SILENCE_MS_MAX,
+            // Release 0.2.0 does not answer the verification, which would delay every start.
+            None => node.has_feature_level(feature_level::RELEASE_0_3),
+        };
+        if follows_gap {
             self.verification = Some(Verification {
                 task: cluster.runtime.spawn(wait_for_majority(Arc::clone(node))),
                 ticks_left: (node.settings.cluster_node_timeout_ms + OLD_MESSAGES_MS_MAX) / TICK_MS,

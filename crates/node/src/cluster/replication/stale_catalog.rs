@@ -56,8 +56,9 @@ pub(super) async fn watch(node: Arc<Node>) {
         };
         failed_checks += 1;
         // The check also fails just after a pause of this process, or while a large change applies.
-        let may_become_current =
-            now_ms < grace_ends_ms || cluster.engine().is_up_to_date(GroupId::CATALOG);
+        let may_become_current = (now_ms < grace_ends_ms
+            && !serves_without_catalog_majority(cluster))
+            || cluster.engine().is_up_to_date(GroupId::CATALOG);
         if failed_checks <= UNAPPLIED_CHECKS_MAX && may_become_current {
             continue;
         }
@@ -78,6 +79,19 @@ pub(super) async fn watch(node: Arc<Node>) {
             transfer_leaderships(cluster).await;
         }
     }
+}
+
+/// Whether this node reaches a majority of a group that it leads, but not of the catalog. Its
+/// clients could then work with old permissions while it waited for an election.
+fn serves_without_catalog_majority(cluster: &Cluster) -> bool {
+    let view = cluster.view();
+    let is_alive = |id| view.live_nodes.contains(&id);
+    let catalog = cluster.engine().status(GroupId::CATALOG);
+    !catalog.is_some_and(|status| status.members.has_quorum(is_alive))
+        && view
+            .claims
+            .values()
+            .any(|claim| claim.leader == cluster.local_id() && claim.members.has_quorum(is_alive))
 }
 
 /// Gives each group that this node leads to a voter that has the current catalog.
