@@ -102,7 +102,7 @@ pub(crate) fn delete_before(
     // the upload resumes after a restart.
     let end = oldest_kept.log_start().saturating_previous();
     let deleted_log = delete_log_before(archive, id, end);
-    refusal.map_or(deleted_blocks.and(deleted_log), Err)
+    refusal.map_or_else(|| deleted_blocks.and(deleted_log), Err)
 }
 
 /// Returns the number of a writer's first bases that are detached.

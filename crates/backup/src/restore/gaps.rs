@@ -38,7 +38,7 @@ impl Restore<'_> {
         let mut ends = Vec::new();
         for writer in &selection.writers {
             let own = known.iter().find(|member| member.id == writer.id);
-            if let Some(state) = own.map(|own| own.state).or(writer.cluster())
+            if let Some(state) = own.map(|own| own.state).or_else(|| writer.cluster())
                 && !known
                     .iter()
                     .any(|other| other.reaches_point && other.state.member == state.member)
@@ -80,6 +80,6 @@ fn has_gap_at(archive: &Archive, writer: &Writer, until: Until) -> Result<bool, 
     let logs = list_log_from(archive, &writer.id, base.log_start(), until)?;
     let end = logs
         .last()
-        .map_or(base.log_start(), |(log, _)| log.position().next());
+        .map_or_else(|| base.log_start(), |(log, _)| log.position().next());
     Ok(!covers_time(base, &logs, until) && end < writer.log_end())
 }

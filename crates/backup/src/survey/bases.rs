@@ -90,4 +90,3 @@ impl Writer {
         failure.map_or(Ok(count), Err)
     }
 }
-

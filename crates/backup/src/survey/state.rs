@@ -28,7 +28,7 @@ pub(crate) fn last_state(
     {
         match archive.get_manifest(id, base) {
             Ok(manifest) if manifest.state.mark.last_batch > state.mark.last_batch => {
-                state.mark = manifest.state.mark
+                state.mark = manifest.state.mark;
             }
             Ok(_) => {}
             Err(error) if error.is_object_unusable() => *tail = Tail::Damaged(error),
