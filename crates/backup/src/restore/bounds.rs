@@ -3,7 +3,7 @@
 //! A time usually falls within a log object, so the states only give bounds. They can be far apart,
 //! because a member that was paused or cut off receives all that it has missed at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_journal::backup::Until;
 
@@ -17,6 +17,8 @@ use crate::tail::Tail;
 pub(super) struct Bounds {
     /// The term and index that each replica had reached before the point.
     pub(super) lower: BTreeMap<u64, (u64, u64)>,
+    /// The members of the cluster before the point.
+    pub(super) earlier_members: BTreeSet<u64>,
     /// The state after the point. It includes the replicas that were removed around that time.
     pub(super) upper: ClusterState,
     pub(super) reaches_point: bool,
@@ -33,6 +35,7 @@ impl Bounds {
     ) -> Result<Option<Self>, Error> {
         let at_end = writer.cluster().map(|state| Self {
             lower: state.replicas.clone(),
+            earlier_members: state.members.clone(),
             upper: state.clone(),
             reaches_point: until == Until::End,
             damage: damage_of(&writer.tail),
@@ -76,9 +79,11 @@ impl Bounds {
             return Ok(None);
         };
         let lower = upper.replicas.clone();
+        let earlier_members = upper.members.clone();
         upper.merge(after);
         Ok(Some(Self {
             lower,
+            earlier_members,
             upper,
             reaches_point,
             damage: damage_of(&tail),

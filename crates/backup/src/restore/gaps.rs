@@ -3,6 +3,8 @@
 //! The remaining members may have been stopped or cut off at that time, so their backups do not
 //! show what the cluster had committed.
 
+use std::collections::BTreeSet;
+
 use menzil_cluster::GroupId;
 use menzil_journal::backup::Until;
 
@@ -17,6 +19,7 @@ use crate::survey::{Writer, covers_time, list_log_from};
 pub(super) struct KnownState<'a> {
     pub(super) id: &'a str,
     pub(super) state: &'a ClusterState,
+    pub(super) earlier_members: &'a BTreeSet<u64>,
     pub(super) reaches_point: bool,
     pub(super) has_unknown_end: bool,
 }
@@ -36,13 +39,21 @@ impl Restore<'_> {
         };
         let mut ids = Vec::new();
         let mut ends = Vec::new();
-        for writer in &selection.writers {
+        let had_joined = |id| known.iter().any(|one| one.earlier_members.contains(&id));
+        let unfinished = selection
+            .unfinished
+            .iter()
+            .filter(|writer| writer.is_unfinished_member_of(&catalog.id));
+        for writer in selection.writers.iter().chain(unfinished) {
             let own = known.iter().find(|member| member.id == writer.id);
-            if let Some(state) = own.map(|own| own.state).or_else(|| writer.cluster())
+            let newest = writer
+                .newest_state()
+                .and_then(|state| state.cluster.as_ref());
+            if let Some(state) = own.map(|own| own.state).or(newest)
                 && !known
                     .iter()
                     .any(|other| other.reaches_point && other.state.member == state.member)
-                && has_gap_at(self.archive, writer, until)?
+                && has_gap_at(self.archive, writer, until, had_joined(state.member))?
             {
                 ids.push(writer.id.as_str());
                 ends.push((state, true));
@@ -72,10 +83,18 @@ impl Restore<'_> {
     }
 }
 
-/// Whether a backup lacks a time that may lie between its beginning and its end.
-fn has_gap_at(archive: &Archive, writer: &Writer, until: Until) -> Result<bool, Error> {
+/// Whether a backup lacks a time before its end at which its node may have been a member.
+/// After a change of the key or URL, a backup begins later than that membership.
+fn has_gap_at(
+    archive: &Archive,
+    writer: &Writer,
+    until: Until,
+    had_joined: bool,
+) -> Result<bool, Error> {
     let Some(base) = writer.candidate_bases(archive, until)?.last() else {
-        return Ok(writer.bases.first().is_none_or(|first| first.number > 1));
+        let has_lost_bases =
+            writer.has_uploaded_base() && writer.bases.first().is_none_or(|first| first.number > 1);
+        return Ok(had_joined || has_lost_bases);
     };
     let logs = list_log_from(archive, &writer.id, base.log_start(), until)?;
     let end = logs

@@ -4,7 +4,7 @@
 //! requested time. Invariant: unless the caller accepts a partial restore, a damaged backup is left
 //! out only if intact ones have replicas that are at least as recent as all of its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_cluster::GroupId;
 use menzil_journal::backup::Until;
@@ -37,6 +37,8 @@ struct Member<'a> {
     known: ClusterState,
     /// The term and index that each replica had reached before the restore point.
     lower_bounds: BTreeMap<u64, (u64, u64)>,
+    /// The members of the cluster before the restore point.
+    earlier_members: BTreeSet<u64>,
     /// Whether the last object cannot be read, so that the replicas may be beyond `known`.
     has_unknown_end: bool,
     /// The replicas that its backup can provide, or `None` if every base is damaged.
@@ -53,6 +55,7 @@ impl Member<'_> {
         KnownState {
             id: &self.writer.id,
             state: &self.known,
+            earlier_members: &self.earlier_members,
             reaches_point: self.reaches_point,
             has_unknown_end: self.has_unknown_end,
         }
@@ -227,6 +230,7 @@ impl Restore<'_> {
                 available: Some(bounds.upper.clone()),
                 known: bounds.upper,
                 lower_bounds: bounds.lower,
+                earlier_members: bounds.earlier_members,
                 reaches_point: bounds.reaches_point,
                 has_unknown_end: bounds.damage.is_some(),
                 is_named: mirror.is_some() || selection.named_index == Some(index),
@@ -304,6 +308,7 @@ fn members_without_base(selection: &Selection) -> impl Iterator<Item = Member<'_
         (known.id == selection.writers.first()?.source_id()).then(|| Member {
             writer,
             lower_bounds: known.replicas.clone(),
+            earlier_members: known.members.clone(),
             has_unknown_end: false,
             known,
             available: None,
