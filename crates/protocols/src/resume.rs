@@ -16,7 +16,7 @@
 mod former_leaders;
 mod idle;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,6 +33,7 @@ use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::former_leaders::FormerLeaders;
@@ -50,7 +51,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for the trunks of a node that has just become reachable.
 const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A lost leader that returns within this time is told which of its clients were abandoned.
+/// An entry node that returns within this time is told which of its clients were abandoned.
 const RETURN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The offers of a move are sent in groups of this size, so that they share writes to the trunks.
@@ -116,6 +117,7 @@ impl Takeover {
         // The barrier delays the input of each restored connection until the others are ready.
         let barrier = StartBarrier::new();
         let mut abandoned = Vec::new();
+        let mut attempts_by_node: BTreeMap<u64, JoinSet<_>> = BTreeMap::new();
         for (client, progress) in pending_clients {
             if Some(client.node) == lost_leader {
                 abandoned.push(client);
@@ -123,16 +125,45 @@ impl Takeover {
             }
             let takeover = Arc::clone(self);
             let barrier = barrier.clone();
-            tokio::spawn(async move {
-                let is_accepted = takeover.resume(client, progress, barrier).await.is_some();
-                if !is_accepted {
-                    takeover.shard.abandon_clients(&takeover.node, &[client]);
+            let attempts = attempts_by_node.entry(client.node).or_default();
+            attempts.spawn(async move {
+                if takeover.resume(client, progress, barrier).await.is_some() {
+                    return None;
                 }
+                takeover.shard.abandon_clients(&takeover.node, &[client]);
+                Some(client)
             });
+        }
+        for (entry_node, attempts) in attempts_by_node {
+            tokio::spawn(Arc::clone(self).refuse_unanswered(entry_node, attempts));
         }
         self.shard.abandon_clients(&self.node, &abandoned);
         if let Some(entry_node) = lost_leader
             && !abandoned.is_empty()
+        {
+            self.refuse_on_return(entry_node, abandoned);
+        }
+    }
+
+    /// Waits for the attempts to resume one node's clients. An attempt returns its client if it has
+    /// abandoned it.
+    async fn refuse_unanswered(
+        self: Arc<Self>,
+        entry_node: u64,
+        mut attempts: JoinSet<Option<ClientId>>,
+    ) {
+        let mut abandoned = Vec::new();
+        while let Some(attempt) = attempts.join_next().await {
+            abandoned.extend(attempt.ok().flatten());
+        }
+        // Until their removal is committed, another leader can still resume these clients.
+        if !abandoned.is_empty()
+            && self
+                .node
+                .log
+                .sync(&self.shard.commit_progress)
+                .await
+                .is_ok()
         {
             self.refuse_on_return(entry_node, abandoned);
         }
@@ -263,6 +294,7 @@ impl Takeover {
 
     fn restore_group(&self, cluster: &Cluster, group: &[DetachedClient], barrier: &StartBarrier) {
         let mut offers = Vec::with_capacity(group.len());
+        let mut unreachable: BTreeMap<u64, Vec<ClientId>> = BTreeMap::new();
         for DetachedClient {
             moved: moved_client,
             trunk,
@@ -275,11 +307,16 @@ impl Takeover {
             let Some(substream) = substream else {
                 self.shard
                     .close_imported(&self.node, moved_client.connection);
+                let client = moved_client.client;
+                unreachable.entry(client.node).or_default().push(client);
                 continue;
             };
             // An offer without progress tells the entry node that this is a planned move.
             let offered = self.offer(moved_client.client, None, substream);
             offers.push((moved_client, offered));
+        }
+        for (entry_node, clients) in unreachable {
+            self.refuse_on_return(entry_node, clients);
         }
         for (moved_client, offered) in offers {
             if let Err(reason) = self.restore_moved(moved_client, offered.clone(), barrier.clone())

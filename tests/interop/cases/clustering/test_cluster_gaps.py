@@ -146,3 +146,19 @@ def test_a_publisher_that_is_no_longer_read_gets_ping_responses_without_a_leader
         kind = client.read()[0] >> 4
         assert kind in (rawmqtt.PUBACK, rawmqtt.PINGRESP)
         acknowledged += kind == rawmqtt.PUBACK
+
+
+def test_a_node_that_misses_a_move_closes_its_abandoned_clients_when_it_returns():
+    with Cluster(3, ["cluster_node_timeout_ms=3000", "cluster_leader_wait_seconds=300"]) as cluster:
+        scene = Scene(cluster)
+        with scene.cleanup:
+            watcher = scene.mqtt(scene.third)
+            watcher.subscribe((scene.name, 1))
+            scene.mqtt(scene.entry, will=(scene.name, b"abandoned", 1, False)).ping()
+            conn = scene.amqp(scene.entry)
+            scene.entry.pause()
+            scene.move(scene.third)
+            watcher.sock.settimeout(WAIT)
+            assert watcher.payloads(1) == [b"abandoned"]
+            scene.entry.resume()
+            conn.expect_connection_close(320, timeout=WAIT)
