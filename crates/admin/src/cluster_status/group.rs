@@ -71,8 +71,15 @@ impl GroupStatus {
     }
 
     /// Returns whether the group would have no majority of online voters without `node`.
-    pub(crate) fn loses_quorum_without(&self, node: &String) -> bool {
-        let others = self.online.iter().filter(|member| *member != node).count();
+    /// Only one of the nodes in `cut_off` counts, because they may not reach each other.
+    pub(crate) fn loses_quorum_without(&self, node: &String, cut_off: &[String]) -> bool {
+        let other_ends = self
+            .online
+            .iter()
+            .filter(|member| cut_off.contains(member))
+            .skip(1)
+            .count();
+        let others = self.online.iter().filter(|member| *member != node).count() - other_ends;
         self.members.contains(node) && 2 * others <= self.members.len()
     }
 

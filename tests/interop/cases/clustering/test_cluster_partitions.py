@@ -158,6 +158,8 @@ def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
     conn.channel(1)
     assert serves(leader, "a") and serves(first, "/")
     assert "repair the network between the other nodes" in third.ctl("drain", code=69)
+    assert "repair the network between the other nodes" in third.ctl("forget_cluster_node", third.name, code=69)
+    assert third.api().request("GET", "health/checks/node-is-quorum-critical").status == 503
 
 
 @in_namespaces(3)

@@ -6,6 +6,7 @@
 use menzil_cluster::{GroupId, NodeId};
 
 use super::describe_groups;
+use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
 /// Fails, with the reason, if a group would lose its quorum without this node.
@@ -39,8 +40,6 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
     let view = cluster.view();
     let placements = catalog.placements();
     let local_id = cluster.local_id();
-    let mut cut_off = view.live_nodes.clone();
-    cut_off.retain(|id| cluster.engine().has_broken_link(*id));
     let is_critical = |group: GroupId| {
         // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
@@ -50,21 +49,14 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
             (None, None) => return false,
         };
         let is_alive = |id: NodeId| view.live_nodes.contains(&id);
-        // Only one end of a broken link between voters can count towards their quorum.
-        let other_ends: Vec<_> = members
-            .voters
-            .iter()
-            .copied()
-            .filter(|id| cut_off.contains(id))
-            .skip(1)
-            .collect();
+        let cut_off = cut_off_nodes(cluster, &members.voters);
         let remains_available = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
             id != local_id
                 && is_alive(id)
                 && !is_behind
                 && !absent.contains(&id)
-                && !other_ends.contains(&id)
+                && !cut_off.contains(&id)
         };
         members.voters.contains(&local_id)
             && members.has_quorum(is_alive)
@@ -74,13 +66,25 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
     let Some(groups) = describe_groups(&catalog, is_critical) else {
         return Ok(());
     };
-    let remedy = if cut_off.len() > 1 {
-        "repair the network between the other nodes"
-    } else {
+    let remedy = if cut_off_nodes(cluster, &view.live_nodes).is_empty() {
         "start or revive the other nodes and run `menzil ctl await_online_quorum_plus_one`"
+    } else {
+        "repair the network between the other nodes"
     };
     Err(format!(
         "{action} {} would lose the quorum of {groups}: {remedy}, or use --force",
         cluster.peers.me().name
     ))
+}
+
+/// Returns those of `nodes` that cannot count towards a quorum of them, which is all but one of the
+/// nodes with a broken link. The other end of such a link is not known.
+pub(super) fn cut_off_nodes(cluster: &Cluster, nodes: &[NodeId]) -> Vec<NodeId> {
+    let engine = cluster.engine();
+    nodes
+        .iter()
+        .copied()
+        .filter(|id| engine.has_broken_link(*id))
+        .skip(1)
+        .collect()
 }

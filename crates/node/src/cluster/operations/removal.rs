@@ -12,6 +12,7 @@ use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Name;
 
+use super::quorum::cut_off_nodes;
 use super::{FORCE_ADVICE, describe_groups};
 use crate::cluster::moves::{Force, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
@@ -65,16 +66,21 @@ pub fn begin(
             let (Some(before), Some(after)) = (before.get(&group), after.get(&group)) else {
                 return false;
             };
-            before.members.contains(id)
-                && !after.members.has_quorum(|id| view.live_nodes.contains(&id))
+            let cut_off = cut_off_nodes(cluster, &after.members.voters);
+            let is_available = |id| view.live_nodes.contains(&id) && !cut_off.contains(&id);
+            before.members.contains(id) && !after.members.has_quorum(is_available)
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
         let lacks_quorum = groups_losing_quorum.is_some() || lacks_leader;
         if !is_forced && let Some(groups) = groups_losing_quorum {
+            let remedy = if cut_off_nodes(cluster, &view.live_nodes).is_empty() {
+                "start or remove the nodes that are not running"
+            } else {
+                "repair the network between the other nodes"
+            };
             return Err(format!(
-                "removing {name} would lose the quorum of {groups}: first start or remove the \
-                 nodes that are not running, or use --force"
+                "removing {name} would lose the quorum of {groups}: first {remedy}, or use --force"
             )
             .into());
         }

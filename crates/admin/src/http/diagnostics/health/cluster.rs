@@ -19,19 +19,35 @@ use crate::http::schemas::HealthCheck;
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    let status = cluster_status(node).await?;
+    let status = cluster_status(Arc::clone(&node)).await?;
     // The status of a node outside a cluster is empty.
     if status.nodes.len() == 1 || status.node.is_empty() {
         return ok(&json!({"status": "ok", "reason": "single node cluster"}));
     }
+    let cut_off = names_with_broken_link(&node);
     let critical = status
         .groups()
-        .filter(|group| group.loses_quorum_without(&status.node));
+        .filter(|group| group.loses_quorum_without(&status.node, &cut_off));
     fail_if_any(&caller, critical.collect(), |groups| {
         let names = group_names(groups);
         let reason = format!("Stopping this node would leave {names} without a quorum");
         json!({"status": "failed", "reason": reason, "queues": as_queues(groups)})
     })
+}
+
+/// Returns the names of the nodes that reach fewer nodes than this one does.
+fn names_with_broken_link(node: &Node) -> Vec<String> {
+    let Some(cluster) = &node.cluster else {
+        return Vec::new();
+    };
+    let catalog = node.catalog.read();
+    cluster
+        .view()
+        .live_nodes
+        .iter()
+        .filter(|id| cluster.engine().has_broken_link(**id))
+        .filter_map(|id| Some(catalog.member(*id)?.peer.name.clone()))
+        .collect()
 }
 
 /// Fails if this node reaches no leader of some virtual host.
