@@ -313,6 +313,7 @@ fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> 
     let was_serving = field(&client.get(&["maintenance"])?, "being_drained") != true;
     refuse_connections(context, force)?;
     poll_until(Duration::from_secs(grace), has_no_connections)?;
+    check_not_revived(&client.get(&["maintenance"])?)?;
     output.print_banner("Closing connections");
     let request = if force {
         json!({"close_connections": true, "force": true})
@@ -349,7 +350,11 @@ fn wait_for_hand_over(context: &Context, force: bool) -> Result<(), Error> {
     if let Some(refusal) = field(&state, "refusal").as_str() {
         return Err(Exit::Unavailable.with_message(refusal));
     }
-    if field(&state, "being_drained") == false {
+    check_not_revived(&state)
+}
+
+fn check_not_revived(state: &Value) -> Result<(), Error> {
+    if field(state, "being_drained") == false {
         return Err(Exit::Unavailable.with_message("the node was revived during the drain"));
     }
     Ok(())

@@ -3,6 +3,7 @@
 import contextlib
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -162,3 +163,14 @@ def test_a_node_that_misses_a_move_closes_its_abandoned_clients_when_it_returns(
             assert watcher.payloads(1) == [b"abandoned"]
             scene.entry.resume()
             conn.expect_connection_close(320, timeout=WAIT)
+
+
+def test_a_revival_during_the_grace_period_cancels_a_drain(scene):
+    conn = scene.amqp(scene.entry)
+    with ThreadPoolExecutor() as pool:
+        drain = pool.submit(scene.entry.ctl, "drain", "--grace", WAIT, code=69)
+        until(lambda: scene.entry.api("GET", "maintenance")["being_drained"])
+        scene.entry.ctl("revive")
+        conn.close()
+        assert "revived during the drain" in drain.result()
+    scene.amqp(scene.entry)
