@@ -97,7 +97,9 @@ impl fmt::Display for Error {
             Self::Store(error) => error.fmt(f),
             Self::Unfinished { id, descent } => write!(
                 f,
-                "there is no complete backup, and backup {id} ({descent}) cannot be restored: {id}/base/ has no manifest, because its first upload was not finished. If its data directory still exists, start the server on that"
+                "there is no complete backup, and backup {id} ({descent}) cannot be restored: \
+                 {id}/base/ has no manifest, because its first upload was not finished. If its \
+                 data directory still exists, start the server on that"
             ),
             Self::PointNotCovered => {
                 f.write_str("the restore point is outside the range of the backup")
@@ -106,11 +108,14 @@ impl fmt::Display for Error {
                 "the journal reclaimed segments that were not uploaded yet, or received a snapshot",
             ),
             Self::EncryptionRemoved => f.write_str(
-"nothing is uploaded, because earlier backups are encrypted and this server has no key: \
-                 set backup_key_file, or set backup_allow_unencrypted=true to upload in plain text"),
-Self::Unreadable(text) | Self::Ambiguous(text) | Self::Incomplete(text) | Self::Other(text) => {
-                f.write_str(text)
-            }
+                "nothing is uploaded, because earlier backups are encrypted and this server has \
+                 no key: set backup_key_file, or set backup_allow_unencrypted=true to upload in \
+                 plain text",
+            ),
+            Self::Unreadable(text)
+            | Self::Ambiguous(text)
+            | Self::Incomplete(text)
+            | Self::Other(text) => f.write_str(text),
         }
     }
 }

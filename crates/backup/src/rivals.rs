@@ -289,10 +289,12 @@ impl Relation {
         match self {
             Self::Replaced => "this server was replaced: a restore takes another server's backup",
             Self::Diverged => {
-                "clients have written both to this server and to one that it replaced or that replaced it: a restore needs --from"
+                "clients have written both to this server and to one that it replaced or that \
+                 replaced it: a restore needs --from"
             }
             Self::RolledBack => {
-                "most members were rolled back to older copies of their data: a restore needs --from until the cluster has a new backup_url"
+                "most members were rolled back to older copies of their data: a restore needs \
+                 --from until the cluster has a new backup_url"
             }
             Self::StartedEmpty => {
                 "this server started empty, but backup_url has other backups: see `menzil restore --list`"

@@ -55,7 +55,8 @@ pub fn check_destination(archive: &Archive, server: &SourceServer) -> Result<boo
         && writer.needs_key(archive)?
     {
         return Err(Error::Unreadable(format!(
-            "{archive}: backup {} is encrypted, and the new one would be in plain text: add `--backup-key-file FILE`, or choose another destination",
+            "{archive}: backup {} is encrypted, and the new one would be in plain text: add \
+             `--backup-key-file FILE`, or choose another destination",
             writer.id
         )));
     }
@@ -64,7 +65,9 @@ pub fn check_destination(archive: &Archive, server: &SourceServer) -> Result<boo
         && let Err(Error::Unreadable(_)) = &writer.state
     {
         return Err(Error::Unreadable(format!(
-            "{archive}: the server's continuous backup {} cannot be read with this key, so a restore could not compare the two: use the same key as the server (none if it has none), or choose another destination",
+            "{archive}: the server's continuous backup {} cannot be read with this key, so a \
+             restore could not compare the two: use the same key as the server (none if it has \
+             none), or choose another destination",
             writer.id
         )));
     }

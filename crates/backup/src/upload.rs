@@ -35,6 +35,7 @@
 
 mod attempts;
 mod base;
+mod cluster_encryption;
 mod counter;
 mod jobs;
 mod log;
@@ -120,7 +121,8 @@ impl Uploader<'_> {
     pub fn run(&self) {
         if DataDisk::shared_with(self.archive.directory(), self.node).is_some() {
             menzil_base::log::warn(
-                "backup_url is on the file system of the data directory: it would be lost with that disk, and pauses when space is short",
+                "backup_url is on the file system of the data directory: it would be lost with \
+                 that disk, and pauses when space is short",
                 &[],
             );
         }

@@ -33,7 +33,8 @@ impl Summary {
     /// Explains the choice among this cluster's `writers`. `command` is the user's command line.
     pub(crate) fn describe_rollback(&self, writers: &[Writer], command: &str) -> String {
         let mut lines = vec![format!(
-            "most members of cluster {} were rolled back to older copies of their data, so you must choose one member's backup:",
+            "most members of cluster {} were rolled back to older copies of their data, so you \
+             must choose one member's backup:",
             self.id
         )];
         for writer in writers

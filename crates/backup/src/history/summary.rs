@@ -410,7 +410,8 @@ impl Summary {
     pub(crate) fn clock_warning(&self) -> Option<String> {
         (self.time_ms > system_ms() + CLOCK_JUMP_MS).then(|| {
             format!(
-                "backup {} has the time {}, which is in the future: the clock of its server or of this machine is wrong",
+                "backup {} has the time {}, which is in the future: the clock of its server or of \
+                 this machine is wrong",
                 self.id,
                 format_time(self.time_ms)
             )

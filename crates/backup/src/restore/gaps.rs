@@ -69,7 +69,8 @@ impl Restore<'_> {
             return Ok(());
         }
         let problem = format!(
-            "that time is missing or has expired in the backups {}, and the other members may have been behind",
+            "that time is missing or has expired in the backups {}, and the other members may \
+             have been behind",
             ids.join(", ")
         );
         if !self.allows_partial {

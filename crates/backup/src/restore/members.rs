@@ -107,7 +107,8 @@ impl Restore<'_> {
             usable.sort_by_key(|member| !member.writer.has_base_ahead());
             if usable.is_empty() {
                 return Err(Error::Other(format!(
-                    "{}: {}. No member's backup has a complete base, and a cluster's records cannot be salvaged",
+                    "{}: {}. No member's backup has a complete base, and a cluster's records \
+                     cannot be salvaged",
                     self.archive,
                     list_damage(&members)
                 )));
@@ -172,7 +173,11 @@ impl Restore<'_> {
                 .any(|other| other.known.replicas.get(group) > Some(end))
         };
         if named.known.replicas.iter().any(is_behind) {
-            self.warn(format!("other members have later records than backup {}, which are not restored; `--from {}` restores from all members", named.writer.id, named.known.id));
+            self.warn(format!(
+                "other members have later records than backup {}, which are not restored; `--from \
+                 {}` restores from all members",
+                named.writer.id, named.known.id
+            ));
         }
     }
 

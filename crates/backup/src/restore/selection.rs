@@ -215,7 +215,8 @@ impl Restore<'_> {
             let id = &*writer.id;
             let history = Summary::of_states(writer.unfinished.iter().map(|state| (id, state)));
             let problem = format!(
-                "backup {id} cannot be restored: {id}/base/ has no manifest, because its first upload was not finished or the object is missing"
+                "backup {id} cannot be restored: {id}/base/ has no manifest, because its first \
+                 upload was not finished or the object is missing"
             );
             match head {
                 Some(head) if head.outranks(&history) => continue,
@@ -224,7 +225,8 @@ impl Restore<'_> {
                         || restore_point_ms(self.until) > Some(head.time_ms.next_multiple_of(1000));
                     if !is_named && !self.allows_partial && is_after_head {
                         return Err(Error::Incomplete(format!(
-                            "{problem}. It has writes that backup {} lacks ({}). Use --partial to restore without these writes",
+                            "{problem}. It has writes that backup {} lacks ({}). Use --partial to \
+                             restore without these writes",
                             head.id,
                             history.describe_descent()
                         )));
@@ -302,7 +304,8 @@ impl Restore<'_> {
                 && history.has_writes_missing_from(earlier)
             {
                 self.inform(format!(
-                    "backup {0} lacks its last writes, so its successor is tried; `--from {0}` restores without them",
+                    "backup {0} lacks its last writes, so its successor is tried; `--from {0}` \
+                     restores without them",
                     earlier.id
                 ));
                 break;

@@ -150,7 +150,8 @@ impl<'a> Follower<'a> {
             }
             Decision::Follow(next) => {
                 self.set_obstacle(format!(
-                    "the standby is moving to backup {}, and can be promoted once it has a complete copy of that",
+                    "the standby is moving to backup {}, and can be promoted once it has a \
+                     complete copy of that",
                     next.id
                 ))?;
                 return Ok(Some(next.clone()));

@@ -12,8 +12,8 @@ use menzil_base::{host, log};
 use menzil_journal::backup::TailPosition;
 use menzil_node::driver::Node;
 
-use super::Uploader;
 use super::counter::WriteCounter;
+use super::{Uploader, cluster_encryption};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::{ClusterState, Continuation, State};
@@ -130,6 +130,9 @@ impl<'a> HistoryTracker<'a> {
             file.runs.clone_from(&previous.runs);
             file.begun = previous.begun;
         }
+        let needs_key = uploader.archive.envelope.is_encrypted()
+            || (file.is_encrypted && !uploader.node.settings.backup_allow_unencrypted);
+        cluster_encryption::serve(uploader.node, needs_key);
         let mut history = file.state.history.clone().unwrap_or_default();
         let mut mark = file.state.mark.clone();
         if file.state.history.is_none() || file.is_unused {
@@ -161,7 +164,7 @@ impl<'a> HistoryTracker<'a> {
         if identity.has_base && is_known_store {
             return Ok(());
         }
-        if self.file.is_encrypted {
+        if self.file.is_encrypted || cluster_encryption::is_key_needed(self.uploader.node) {
             return Err(Error::EncryptionRemoved);
         }
         let writers = read_writers(archive, &archive.list_writer_ids()?)?;

@@ -194,6 +194,15 @@ def test_a_volume_that_is_not_mounted_is_not_taken_for_a_new_store(site, directo
     assert read(site.restore(directory)) == [b"1", b"2"]
 
 
+def test_a_new_member_of_an_encrypted_cluster_uploads_no_plain_text(site, directory, key_file, tmp_path):
+    cluster, elsewhere = site.cluster(0), Directory(tmp_path / "elsewhere")
+    cluster.new_node([f"backup_url={directory.url}", f"backup_key_file={key_file}"]).init()
+    uploaded(*cluster)
+    keyless = cluster.join([f"backup_url={elsewhere.url}"])
+    assert "backup_allow_unencrypted" in until(lambda: status(keyless)["error"], "the refusal")
+    assert not elsewhere.sizes()
+
+
 def test_encryption_ends_only_with_a_setting(site, directory, key_file, tmp_path):
     node = site.start(directory, backup_key_file=key_file, **WATCHFUL)
     save(node, b"1")
