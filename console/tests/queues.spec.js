@@ -93,9 +93,10 @@ test('the end of a slow action does not close a later question', async ({ page, 
   await fill(await broker.channel(), 'orders', 2);
   let hold;
   const held = new Promise((resolve) => (hold = resolve));
-  await page.route(/\/orders\/contents/, (route) => hold(route));
   await open('#/queues/%2F/orders');
   await page.getByRole('button', { name: 'Purge' }).click();
+  await expect(page.getByRole('button', { name: 'Purge 2 messages' })).toBeVisible();
+  await page.route(/\/orders\//, (route) => (route.request().method() === 'GET' ? route.continue() : hold(route)));
   await page.getByRole('button', { name: 'Purge 2 messages' }).click();
   const purge = await held;
   await page.keyboard.press('Escape');
