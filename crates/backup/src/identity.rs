@@ -18,6 +18,7 @@ use std::time::UNIX_EPOCH;
 use menzil_base::clock::system_ms;
 use serde::{Deserialize, Serialize};
 
+use crate::begun_uploads::BegunUploads;
 use crate::error::Error;
 use crate::history::HistoryFile;
 use crate::names::{BaseName, LogPosition, is_writer_id, new_writer_id};
@@ -55,27 +56,6 @@ pub(crate) struct PreviousIdentity {
     pub(crate) is_encrypted: bool,
     pub(crate) runs: Vec<u64>,
     pub(crate) begun: Option<BegunUploads>,
-}
-
-/// The last uploads that a data directory has begun.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct BegunUploads {
-    /// The position after the last log object.
-    log_end: LogPosition,
-    /// The number of the last base.
-    base: u64,
-    /// The last journal batch in these objects. That of a base is added after its upload.
-    pub(crate) last_batch: u64,
-    /// When the last of them was recorded.
-    pub(crate) time_ms: u64,
-}
-
-impl BegunUploads {
-    /// Whether a backup with these bases and this end of its log has no later object.
-    pub(crate) fn covers(self, bases: &[BaseName], log_end: LogPosition) -> bool {
-        log_end <= self.log_end && bases.last().is_none_or(|base| base.number <= self.base)
-    }
 }
 
 /// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after

@@ -17,6 +17,7 @@
 
 mod archive;
 mod assembly;
+mod begun_uploads;
 mod block_uploads;
 mod builder;
 mod continuation;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Account, History, Origin, Predecessor, Summary};
 use crate::archive::Archive;
+use crate::begun_uploads::BegunUploads;
 use crate::error::Error;
 use crate::format::State;
-use crate::identity::BegunUploads;
 use crate::target::write_json;
 
 const FILE: &str = "backup-history";
