@@ -16,6 +16,7 @@
 //! |---|---|---|
 //! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
 //! | Copying | serves its clients, and sends the transient messages. | As for Offering. |
+//! | Checking | serves its clients, and waits for silent entry nodes. | As for Offering. |
 //! | Closing | admits no clients, and closes those that cannot move. | It stays, unless forced. |
 //! | Detaching | takes the state of its idle MQTT connections. | It stays, unless forced. |
 //! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
@@ -40,6 +41,7 @@
 mod closing;
 mod connections;
 mod encoding;
+mod entry_nodes;
 mod growth;
 mod hand_over;
 mod idle;

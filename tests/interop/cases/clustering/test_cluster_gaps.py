@@ -149,7 +149,20 @@ def test_a_publisher_that_is_no_longer_read_gets_ping_responses_without_a_leader
         acknowledged += kind == rawmqtt.PUBACK
 
 
-def test_a_node_that_misses_a_move_closes_its_abandoned_clients_when_it_returns():
+def test_a_move_waits_for_a_silent_entry_node(scene):
+    conn = scene.amqp(scene.entry)
+    conn.call(1, "queue.declare", queue=scene.name, exclusive=True)
+    confirmed(conn, "", scene.name)
+    scene.entry.pause()
+    with ThreadPoolExecutor() as pool:
+        move = pool.submit(scene.move, scene.third)
+        time.sleep(9)  # A new leader would have abandoned the client by now.
+        scene.entry.resume()
+        move.result()
+    assert ready(conn, scene.name) == 1
+
+
+def test_a_node_that_misses_a_forced_move_closes_its_abandoned_clients_when_it_returns():
     with Cluster(3, ["cluster_node_timeout_ms=3000", "cluster_leader_wait_seconds=300"]) as cluster:
         scene = Scene(cluster)
         with scene.cleanup:
@@ -158,7 +171,7 @@ def test_a_node_that_misses_a_move_closes_its_abandoned_clients_when_it_returns(
             scene.mqtt(scene.entry, will=(scene.name, b"abandoned", 1, False)).ping()
             conn = scene.amqp(scene.entry)
             scene.entry.pause()
-            scene.move(scene.third)
+            scene.move(scene.third, force=True)
             watcher.sock.settimeout(WAIT)
             assert watcher.payloads(1) == [b"abandoned"]
             scene.entry.resume()

@@ -66,8 +66,8 @@ class Scene:
             assert seen.get(timeout=WAIT) == payload, topic
         return echo
 
-    def move(self, to):
-        until(lambda: to.api("POST", "cluster/transfers", {"vhost": "/", "node": to.name})["moved"])
+    def move(self, to, **options):
+        until(lambda: to.api("POST", "cluster/transfers", {"vhost": "/", "node": to.name, **options})["moved"])
         assert self.cluster.leader() is to
 
     def kill_leader(self):

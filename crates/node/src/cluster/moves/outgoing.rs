@@ -27,7 +27,8 @@ use super::losses::{self, LossCause, TransientMessages};
 use super::retrieval::PendingExport;
 use super::transport::{self, Refusal, Successor};
 use super::{
-    connections, encoding, growth, hand_over, obstacles, progress, promotion, step_timeout,
+    connections, encoding, entry_nodes, growth, hand_over, obstacles, progress, promotion,
+    step_timeout,
 };
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
@@ -64,6 +65,7 @@ struct Move {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     plan: Plan,
+    planned_at: Instant,
     /// The engine's plan is completed or cancelled.
     is_decided: bool,
     /// An operator has forced the move of this virtual host.
@@ -105,6 +107,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         shard,
         is_for_drain: !plan.is_optional && hand_over::is_draining(cluster),
         plan,
+        planned_at: Instant::now(),
         is_decided: false,
         recipient: None,
         is_force_requested,
@@ -377,8 +380,41 @@ impl Move {
         self.is_decided
     }
 
+    /// Waits for the end of any entry node's gap. Returns false if the leader must stay instead.
+    async fn await_entry_nodes(&self, cluster: &Cluster) -> bool {
+        let started_at = Instant::now();
+        let should_wait = || {
+            let deadline = if self.is_forced() {
+                self.planned_at + entry_nodes::FORCED_ANSWER_TIMEOUT
+            } else {
+                started_at + entry_nodes::ANSWER_TIMEOUT
+            };
+            Instant::now() < deadline && self.should_continue(cluster)
+        };
+        let silent = entry_nodes::find_silent(cluster, &self.shard, should_wait).await;
+        if !self.should_continue(cluster) {
+            return false;
+        }
+        let Some(silent) = silent else { return true };
+        let name = node_name(cluster, silent);
+        if self.is_forced() {
+            log::warn(
+                "moving a virtual host although a node does not answer; that node's clients can \
+                 lose their exclusive queues and the deliveries that need no acknowledgement",
+                &[("virtual_host", &self.shard.name), ("node", &name)],
+            );
+            return true;
+        }
+        let reason = format!("the node {name} has clients and does not answer; try again");
+        self.give_up(cluster, &reason);
+        false
+    }
+
     /// Ends the work that cannot move. Returns false if the leader must stay instead.
     async fn finish_input(&self, cluster: &Cluster, survives: Survives) -> bool {
+        if !self.await_entry_nodes(cluster).await {
+            return false;
+        }
         let is_forced = || self.is_forced();
         let Self {
             node, shard, plan, ..
@@ -437,7 +473,13 @@ impl Move {
             self.shard.withdraw_move();
             return None;
         }
-        let quiesced = connections::collect_replies(stopped.quiesce(), time_limit).await;
+        // An entry node's gap may have begun since its last answer.
+        let answer_limit = if self.is_forced() {
+            time_limit
+        } else {
+            time_limit.max(entry_nodes::ANSWER_TIMEOUT)
+        };
+        let quiesced = connections::collect_replies(stopped.quiesce(), answer_limit).await;
         let clients: Vec<_> = quiesced
             .iter()
             .map(|(id, paused)| (*id, paused.client))
@@ -651,7 +693,7 @@ impl Move {
     fn report_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
         self.node.moves.counters.lock().failures += 1;
         let name = &self.shard.name;
-        let to = self.successor_name(cluster);
+        let to = node_name(cluster, self.plan.to);
         log::warn(
             message,
             &[("virtual_host", name), ("to", &to), ("why", &reason)],
@@ -680,22 +722,13 @@ impl Move {
             "handed a virtual host over",
             &[
                 ("virtual_host", &self.shard.name),
-                ("to", &self.successor_name(cluster)),
+                ("to", &node_name(cluster, self.plan.to)),
                 ("connections", &moved_count),
                 ("left_out", &(requested_count - moved_count)),
                 ("bytes", &bytes),
                 ("took_ms", &took_ms),
             ],
         );
-    }
-
-    fn successor_name(&self, cluster: &Cluster) -> String {
-        let successor = cluster
-            .peers
-            .members()
-            .into_iter()
-            .find(|peer| peer.id == self.plan.to);
-        successor.map_or_else(|| self.plan.to.to_string(), |peer| peer.name)
     }
 
     /// Like [`Move::run_blocking`], for work that can fail.
@@ -732,6 +765,15 @@ impl Drop for Move {
         let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(running > 0, "a move has ended that was not counted");
     }
+}
+
+fn node_name(cluster: &Cluster, id: NodeId) -> String {
+    let member = cluster
+        .peers
+        .members()
+        .into_iter()
+        .find(|peer| peer.id == id);
+    member.map_or_else(|| id.to_string(), |peer| peer.name)
 }
 
 /// In debug builds, `MENZIL_TEST_SLOW_EXPORTS` names a file. Exports wait while it exists.

@@ -147,12 +147,22 @@ impl Trunks {
 
     /// Waits until the other nodes have received all that was written so far, for at most `limit`.
     pub async fn flush(&self, limit: Duration) {
+        let _ = timeout(limit, self.begin_flushes(|_| true).join_all()).await;
+    }
+
+    /// Waits until one node has received all that was written so far, or its trunks have failed.
+    pub(crate) async fn flush_node(&self, node: NodeId) {
+        self.begin_flushes(|other| other == node).join_all().await;
+    }
+
+    fn begin_flushes(&self, is_selected: impl Fn(NodeId) -> bool) -> JoinSet<()> {
         let mut flushes = JoinSet::new();
-        for entry in &*self.connected.borrow() {
+        let connected = self.connected.borrow();
+        for entry in connected.iter().filter(|entry| is_selected(entry.node)) {
             let trunk = entry.trunk.clone();
             flushes.spawn(async move { trunk.flush().await });
         }
-        let _ = timeout(limit, flushes.join_all()).await;
+        flushes
     }
 
     /// Accepts the trunks of other nodes. Once `is_enabled` returns true, it also keeps this node's

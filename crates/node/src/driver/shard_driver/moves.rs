@@ -3,11 +3,11 @@
 //! In such a *move*, the connections *quiesce*, which means that they stop executing input. The
 //! shard is then *exported*: its transient state is copied for the next leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_cluster::ClosedLog;
+use menzil_cluster::{ClosedLog, NodeId};
 use menzil_core::resume::ClientId;
 use menzil_core::{HandoffCopy, HandoffExport, Shard, TemporaryQueue};
 use menzil_model::ConnectionId;
@@ -97,6 +97,16 @@ impl ShardDriver {
     /// See [`Shard::end_loss_count`].
     pub(crate) fn end_loss_count(&self) -> u64 {
         self.state.lock().shard.end_loss_count()
+    }
+
+    /// Returns the entry nodes of the tunnelled clients.
+    pub(crate) fn entry_nodes(&self) -> BTreeSet<NodeId> {
+        self.state
+            .lock()
+            .connections
+            .values()
+            .filter_map(|connection| Some(connection.tunnel_origin.as_ref()?.node))
+            .collect()
     }
 
     /// Returns the queues that [`Self::close_for_transfer`] would delete.
