@@ -15,7 +15,6 @@ use menzil_node::driver::Node;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::{Map, Value};
 
-use crate::keys::levels::check_key_levels;
 use crate::keys::parse_bool;
 use crate::restrictions::Restrictions;
 use crate::shovel;
@@ -42,8 +41,6 @@ pub fn authorize_definition(
     component: &str,
     value: &Value,
 ) -> Result<(), Denial> {
-    check_key_levels(value, node.catalog.read().feature_level())
-        .map_err(|error| Denial::Refused(error.to_string()))?;
     let settings = &node.settings;
     if component == SHOVEL {
         let spec = shovel::parse_definition(value, &shovel::ShovelContext::default())

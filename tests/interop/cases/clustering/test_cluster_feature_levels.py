@@ -61,7 +61,8 @@ def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(mon
         for key in "dest-drop-unroutable", "round_robin":
             until(lambda key=key: f"{key} needs feature level 2" in str(new.api("GET", "links/%2F")), key)
         for key, *request in CHANGES:
-            assert f"{key} needs feature level 2" in new.api().request(*request).json["reason"]
+            answer = new.api().request(*request)
+            assert answer.status == 400 and f"{key} needs feature level 2" in answer.json["reason"]
 
         old.stop()
         old.start()

@@ -490,6 +490,8 @@ pub(crate) async fn put(
     expected: Option<Value>,
 ) -> Result<bool, ApiError> {
     validate(&key, &value)?;
+    menzil_links::check_key_levels(&value, node.catalog.read().feature_level())
+        .map_err(ApiError::bad_request)?;
     if passwords::has_placeholder(&value) {
         return Err(ApiError::bad_request(
             "a URI has the placeholder *** as its password: enter the password again, or write \
