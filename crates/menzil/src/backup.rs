@@ -367,7 +367,7 @@ fn print_cluster_step(data_dir: &Path) {
     print(&format!(
         "this is a cluster's backup: before you start the server, run `menzil cluster init \
          --data-dir {} --cluster ADDR`\n",
-        data_dir.display()
+        archive::shell_quote(&data_dir.to_string_lossy())
     ));
 }
 

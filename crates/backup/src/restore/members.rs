@@ -96,6 +96,7 @@ impl Restore<'_> {
             let loss = describe_loss(&members, until);
             if let Some(loss) = &loss
                 && !self.allows_partial
+                && members.iter().any(|member| member.available.is_some())
             {
                 return Err(self.loss_error(&members, loss));
             }

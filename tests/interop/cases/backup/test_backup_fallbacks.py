@@ -115,6 +115,19 @@ def test_a_successor_without_a_base_is_restored_up_to_its_damaged_end(site, stor
     assert read(site.restore(store, "--partial")) == [b"first message", b"second message"]
 
 
+def test_a_restore_of_a_cluster_suggests_only_commands_that_work(site, store, tmp_path):
+    cluster = site.cluster(1, store)
+    write(cluster.leader(), b"1")
+    uploaded(*cluster)
+    backup = status(cluster[0])["id"]
+    lose(*cluster)
+    data = tmp_path / "two words"
+    assert f"cluster init --data-dir '{data}' " in menzil("restore", store.url, "--data-dir", data)
+    refuse(store, ARCHIVED, [f"{backup}/block/"])
+    said = failed_restore(site, store)
+    assert "has a complete base" in said and "--partial" not in said, said
+
+
 def test_a_member_that_was_behind_does_not_replace_the_others(site, store):
     cluster = site.cluster(3, store, backup_interval_ms=500)
     uploaded(*cluster)
