@@ -12,6 +12,7 @@
 pub mod catch_up;
 mod feature_level;
 pub mod quorum;
+pub mod reachability;
 pub mod rebalance;
 pub mod recovery;
 pub mod removal;
@@ -41,6 +42,7 @@ const LISTED_GROUPS_MAX: usize = 10;
 /// stores its zone, and the catalog's leader completes removals and raises the feature level.
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     catch_up::serve(node, cluster);
+    reachability::serve(node, cluster);
     rebalance::serve(node, cluster);
     recovery::serve(node, cluster);
     let node = Arc::clone(node);

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -75,6 +76,16 @@ def test_a_drain_hands_over_and_a_rebalance_spreads_the_leaders(cluster):
     assert f"{{{other.name}, running}}" in other.ctl("list_vhosts", "cluster_state")
     for name in "ab":
         cluster[0].ctl("delete_vhost", name)
+
+
+def test_at_most_one_of_two_simultaneous_drains_succeeds():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster, ThreadPoolExecutor() as pool:
+        cluster.wait_until_replicated()
+        nodes = cluster.followers()
+        for node in nodes:
+            node.api("PUT", "maintenance", {"close_connections": False, "force": True})
+        answers = list(pool.map(lambda node: node.api().request("PUT", "maintenance", {}), nodes))
+    assert any(b"quorum_critical" in answer.body for answer in answers)
 
 
 def test_a_command_that_would_lose_the_quorum_is_refused_unless_forced(cluster):

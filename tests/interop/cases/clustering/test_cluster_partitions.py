@@ -145,6 +145,17 @@ def test_a_leader_without_the_catalog_gives_its_virtual_host_to_a_node_that_has_
 
 
 @in_namespaces(3)
+def test_commands_notice_a_link_that_has_just_broken(cluster):
+    cluster.wait_until_replicated()
+    leader, first, second = cluster.leader(None), *cluster.followers(None)
+    leader.api("PUT", "maintenance", {"close_connections": False, "force": True})
+    cut([first], [second])
+    for node in leader, first:
+        assert "repair the network" in node.ctl("forget_cluster_node", leader.name, code=69)
+    assert b"repair the network" in leader.api().request("PUT", "maintenance", {}).body
+
+
+@in_namespaces(3)
 def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
     add_vhost(cluster[0], "a")
     cluster.wait_until_replicated()

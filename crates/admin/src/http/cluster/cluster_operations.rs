@@ -5,6 +5,7 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_node::cluster::moves::status::MoveStatus;
 use menzil_node::cluster::operations::FORCE_ADVICE;
+use menzil_node::cluster::operations::reachability::Reachability;
 use menzil_node::cluster::operations::rebalance::{self, RebalanceReport, StepOutcome};
 use menzil_node::cluster::operations::recovery;
 use menzil_node::cluster::operations::removal::{self, Progress};
@@ -38,11 +39,17 @@ pub(crate) async fn begin_removal(
     caller: Caller,
     Body(body): Body<Removal>,
 ) -> Reply {
+    let is_forced = body.force.unwrap_or_default();
+    let cluster = cluster_of(&node)?;
+    let reachability = if is_forced {
+        Reachability::from_pings(cluster)
+    } else {
+        Reachability::query(&node, cluster).await
+    };
     run_blocking(move || {
         let cluster = cluster_of(&node)?;
         let user = &caller.identity.name;
-        let is_forced = body.force.unwrap_or_default();
-        let begun = removal::begin(&node, cluster, user, &body.node, is_forced)?;
+        let begun = removal::begin(&node, cluster, &reachability, user, &body.node, is_forced)?;
         ok(&json!({
             "id": begun.id,
             "is_this_node": begun.id == cluster.local_id(),

@@ -9,6 +9,7 @@ use axum::Extension;
 use menzil_base::log;
 use menzil_node::cluster::moves;
 use menzil_node::cluster::operations::quorum;
+use menzil_node::cluster::operations::reachability::DrainAnnouncement;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::connections::maintenance::Stage;
 
@@ -91,12 +92,26 @@ pub(crate) async fn drain(
     Body(body): Body<Drain>,
 ) -> Reply {
     let is_forced = body.force.unwrap_or_default();
-    if !is_forced && !node.maintenance.is_draining() {
-        quorum::check_can_drain(&node).map_err(quorum_critical_error)?;
-    }
     let closes_connections = body.close_connections.unwrap_or(true);
-    let has_begun = node.maintenance.is_close_deferred() || node.maintenance.closes_connections();
-    if closes_connections && (is_forced || !has_begun) {
+    let was_draining = node.maintenance.is_draining();
+    let has_begun =
+        || node.maintenance.is_close_deferred() || node.maintenance.closes_connections();
+    let _announcement = if closes_connections {
+        node.cluster.as_ref().map(DrainAnnouncement::new)
+    } else {
+        None
+    };
+    // The check is repeated before the leaders move, because a grace period may have passed.
+    if !is_forced && !has_begun() && (closes_connections || !was_draining) {
+        quorum::check_can_drain(&node)
+            .await
+            .map_err(quorum_critical_error)?;
+        if was_draining && !node.maintenance.is_draining() {
+            let reason = "the node was revived during the drain";
+            return Err(ApiError::new(StatusCode::CONFLICT, "not_movable", reason));
+        }
+    }
+    if closes_connections && (is_forced || !has_begun()) {
         begin_hand_over(&node, is_forced).await?;
     }
     log::warn(

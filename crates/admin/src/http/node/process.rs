@@ -28,6 +28,7 @@ pub(crate) async fn stop(
     let is_forced = query.flag("force");
     if !is_forced {
         menzil_node::cluster::operations::quorum::check_can_stop(&node)
+            .await
             .map_err(quorum_critical_error)?;
     }
     begin_hand_over(&node, is_forced).await?;

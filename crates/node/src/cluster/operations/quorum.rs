@@ -6,33 +6,31 @@
 use menzil_cluster::{GroupId, NodeId};
 
 use super::describe_groups;
-use crate::cluster::state::Cluster;
+use super::reachability::Reachability;
 use crate::driver::Node;
 
 /// Fails, with the reason, if a group would lose its quorum without this node.
-pub fn check_can_stop(node: &Node) -> Result<(), String> {
-    check_quorums(node, "stopping", &[])
+pub async fn check_can_stop(node: &Node) -> Result<(), String> {
+    check_quorums(node, "stopping", |_, _| false).await
 }
 
 /// As [`check_can_stop`], but counts other drained nodes as stopped, which they are about to be.
-pub fn check_can_drain(node: &Node) -> Result<(), String> {
-    let Some(cluster) = &node.cluster else {
-        return Ok(());
-    };
-    let mut drained = cluster.view().live_nodes.clone();
-    let engine = cluster.engine();
-    drained.retain(|id| engine.is_draining(*id));
-    drop(engine);
-    check_quorums(node, "draining", &drained)
+pub async fn check_can_drain(node: &Node) -> Result<(), String> {
+    check_quorums(node, "draining", Reachability::is_draining).await
 }
 
-/// Fails if a group that has a quorum now would lose it without this node and the `absent` nodes.
+/// Fails if a group that has a quorum now would lose it without this node and the absent nodes.
 /// `action` is the verb for the error message.
-fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
-    let catalog = node.catalog.read();
+async fn check_quorums(
+    node: &Node,
+    action: &str,
+    is_absent: fn(&Reachability, NodeId) -> bool,
+) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
+    let reachability = Reachability::query(node, cluster).await;
+    let catalog = node.catalog.read();
     if catalog.members.iter().len() <= 1 {
         return Ok(());
     }
@@ -49,42 +47,29 @@ fn check_quorums(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), Str
             (None, None) => return false,
         };
         let is_alive = |id: NodeId| view.live_nodes.contains(&id);
-        let cut_off = cut_off_nodes(cluster, &members.voters);
         let remains_available = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
-            id != local_id
-                && is_alive(id)
-                && !is_behind
-                && !absent.contains(&id)
-                && !cut_off.contains(&id)
+            id != local_id && is_alive(id) && !is_behind && !is_absent(&reachability, id)
         };
         members.voters.contains(&local_id)
             && members.has_quorum(is_alive)
-            && !members.has_quorum(remains_available)
+            && !reachability.has_quorum(members, remains_available)
     };
 
     let Some(groups) = describe_groups(&catalog, is_critical) else {
         return Ok(());
     };
-    let remedy = if cut_off_nodes(cluster, &view.live_nodes).is_empty() {
-        "start or revive the other nodes and run `menzil ctl await_online_quorum_plus_one`"
-    } else {
+    let is_other_absent = |id: &NodeId| *id != local_id && is_absent(&reachability, *id);
+    let remedy = if reachability.has_broken_link() {
         "repair the network between the other nodes"
+    } else if view.live_nodes.iter().any(is_other_absent) {
+        "start or revive the other nodes and drain one node at a time"
+    } else {
+        "start the other nodes or repair the network to them, and run `menzil ctl \
+         await_online_quorum_plus_one`"
     };
     Err(format!(
         "{action} {} would lose the quorum of {groups}: {remedy}, or use --force",
         cluster.peers.me().name
     ))
-}
-
-/// Returns those of `nodes` that cannot count towards a quorum of them, which is all but one of the
-/// nodes with a broken link. The other end of such a link is not known.
-pub(super) fn cut_off_nodes(cluster: &Cluster, nodes: &[NodeId]) -> Vec<NodeId> {
-    let engine = cluster.engine();
-    nodes
-        .iter()
-        .copied()
-        .filter(|id| engine.has_broken_link(*id))
-        .skip(1)
-        .collect()
 }

@@ -12,7 +12,7 @@ use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Name;
 
-use super::quorum::cut_off_nodes;
+use super::reachability::Reachability;
 use super::{FORCE_ADVICE, describe_groups};
 use crate::cluster::moves::{Force, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
@@ -40,6 +40,7 @@ pub enum Progress {
 pub fn begin(
     node: &Node,
     cluster: &Cluster,
+    reachability: &Reachability,
     user: &Name,
     name: &str,
     is_forced: bool,
@@ -66,18 +67,18 @@ pub fn begin(
             let (Some(before), Some(after)) = (before.get(&group), after.get(&group)) else {
                 return false;
             };
-            let cut_off = cut_off_nodes(cluster, &after.members.voters);
-            let is_available = |id| view.live_nodes.contains(&id) && !cut_off.contains(&id);
-            before.members.contains(id) && !after.members.has_quorum(is_available)
+            let is_alive = |id| view.live_nodes.contains(&id);
+            before.members.contains(id) && !reachability.has_quorum(&after.members, is_alive)
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
         let lacks_quorum = groups_losing_quorum.is_some() || lacks_leader;
         if !is_forced && let Some(groups) = groups_losing_quorum {
-            let remedy = if cut_off_nodes(cluster, &view.live_nodes).is_empty() {
-                "start or remove the nodes that are not running"
-            } else {
+            let remedy = if reachability.has_broken_link() {
                 "repair the network between the other nodes"
+            } else {
+                "start or remove the nodes that are not running, or repair the network to those \
+                 that are"
             };
             return Err(format!(
                 "removing {name} would lose the quorum of {groups}: first {remedy}, or use --force"

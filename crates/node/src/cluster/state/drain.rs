@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Default)]
 pub(crate) struct Drain {
+    /// The number of requests that are about to drain this node, unless their checks fail.
+    pub(crate) announcements: AtomicU64,
     /// The highest connection ID that the drain has reached. Clients are disconnected in the order
     /// of their IDs.
     pub(crate) last_connection: AtomicU64,
