@@ -82,6 +82,11 @@ pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether the directory's last backup had a key.
+pub(crate) fn was_encrypted(data_dir: &Path) -> bool {
+    Identity::read(data_dir).is_some_and(|identity| identity.into_previous(data_dir).is_encrypted)
+}
+
 impl Identity {
     /// Reads the stored identity, or creates one in memory if the file is missing or was written
     /// for another directory, encryption key or cluster member.

@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_base::clock::system_ms;
@@ -48,7 +49,7 @@ pub(super) struct HistoryTracker<'a> {
 
 /// Records where the history of a new or restored directory begins. Call it after recovery and
 /// before clients can connect, even if the server has no backup.
-pub fn record_start(node: &Node, contents: DirectoryContents) -> Start {
+pub fn record_start(node: &Arc<Node>, contents: DirectoryContents) -> Start {
     let data_dir = &node.settings.data_dir;
     let is_new = contents != DirectoryContents::Journal;
     // In this order, a commit between the two calls cannot extend the range backward.
@@ -90,6 +91,7 @@ pub fn record_start(node: &Node, contents: DirectoryContents) -> Start {
         file.starts.clone_from(&batches);
         store_or_warn(&file, data_dir);
     }
+    cluster_encryption::start(node);
     Start {
         batches,
         new_member_at: (is_new && node.cluster.is_some()).then(Instant::now),
@@ -130,9 +132,6 @@ impl<'a> HistoryTracker<'a> {
             file.runs.clone_from(&previous.runs);
             file.begun = previous.begun;
         }
-        let needs_key = uploader.archive.envelope.is_encrypted()
-            || (file.is_encrypted && !uploader.node.settings.backup_allow_unencrypted);
-        cluster_encryption::serve(uploader.node, needs_key);
         let mut history = file.state.history.clone().unwrap_or_default();
         let mut mark = file.state.mark.clone();
         if file.state.history.is_none() || file.is_unused {

@@ -200,6 +200,13 @@ def test_a_new_member_of_an_encrypted_cluster_uploads_no_plain_text(site, direct
     uploaded(*cluster)
     keyless = cluster.join([f"backup_url={elsewhere.url}"])
     assert "backup_allow_unencrypted" in until(lambda: status(keyless)["error"], "the refusal")
+    cluster.join()
+    cluster.wait_until_replicated()
+    cluster[0].kill()
+    keyless.kill()
+    keyless.start()
+    cluster.leader()
+    assert "backup_allow_unencrypted" in until(lambda: status(keyless)["error"], "the remembered refusal")
     assert not elsewhere.sizes()
 
 
