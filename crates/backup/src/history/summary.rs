@@ -396,7 +396,7 @@ impl Summary {
     /// The number of counted writes that `other` lacks, as a lower bound.
     fn count_beyond(&self, other: &Self) -> u64 {
         // These do not record whose writes they contain.
-        if other.is_single || other.error.is_some() {
+        if other.is_single || other.error.is_some() || other.origin == Origin::Unrecorded {
             return 0;
         }
         let lacking = |(id, writes): (&String, Writes)| {
