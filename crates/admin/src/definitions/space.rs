@@ -84,7 +84,7 @@ impl Drop for DiskReservation<'_> {
 const RECORD_BYTES: u64 = 128;
 /// An upper bound for the header and the padding of one commit.
 const COMMIT_BYTES: u64 = 8 << 10;
-/// The overhead of one object in a checkpoint, as `Shard::checkpoint_bytes` estimates it.
+/// An upper bound for the overhead of one object in `Shard::checkpoint_bytes`.
 const CHECKPOINT_OBJECT_BYTES: u64 = 320;
 /// The disk space needed for each byte of a checkpoint: three reserves of 1.5 times its size,
 /// rounded up (ADR 0003).

@@ -79,6 +79,8 @@ pub struct Topology {
     binding_slots: BindingSlots,
     /// The total size of all binding arguments.
     arguments_bytes: u64,
+    /// The total size of all binding keys.
+    keys_bytes: u64,
     /// Incremented by every change that may affect a route.
     generation: u64,
     /// The number of bindings ever created.
@@ -290,6 +292,7 @@ impl Topology {
         }
         self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
+        self.keys_bytes += binding.key.as_bytes().len() as u64;
 
         let source = self.node_slot_or_insert(Destination::Exchange(binding.source));
         let target = self.node_slot_or_insert(binding.destination);
@@ -368,6 +371,11 @@ impl Topology {
                 || exchange.retention_queue.is_some()
                 || self.ingest_rules.has_rules_for_exchange(exchange)
         })
+    }
+
+    /// Returns the total size of all binding keys.
+    pub(crate) fn keys_bytes(&self) -> u64 {
+        self.keys_bytes
     }
 
     /// Returns the total size of all binding arguments.

@@ -244,6 +244,7 @@ impl Topology {
         };
         self.binding_slots.remove(&record.binding, slot);
         self.arguments_bytes -= record.binding.arguments.as_bytes().len() as u64;
+        self.keys_bytes -= record.binding.key.as_bytes().len() as u64;
         if is_dead {
             self.removal.dead_bindings -= 1;
         } else {

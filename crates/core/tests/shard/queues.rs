@@ -594,3 +594,20 @@ fn counters_are_reset_by_a_restart() {
         (1, menzil_core::QueueCounters::default())
     );
 }
+
+#[test]
+fn the_estimate_of_a_checkpoint_is_at_most_three_times_its_size() {
+    for name_bytes in [8, 255] {
+        let mut world = World::new();
+        for number in 0..200 {
+            let queue = format!("{number:0name_bytes$}");
+            world.declare(&queue);
+            world.bind(&queue, "amq.direct", &queue);
+        }
+        let (_, facts) = world.checkpoint();
+        // Each fact is stored with its length.
+        let bytes: u64 = facts.iter().map(|fact| 4 + fact.len() as u64).sum();
+        let estimate = world.shard.checkpoint_bytes();
+        assert!((bytes..3 * bytes).contains(&estimate), "{bytes} {estimate}");
+    }
+}

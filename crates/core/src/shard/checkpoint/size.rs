@@ -2,9 +2,8 @@
 
 use super::QUEUES_PER_SCAN;
 use crate::mqtt::session_checkpoint_bytes;
-use crate::queue::{DormantSession, Queue};
+use crate::queue::{DormantSession, PauseChange, Queue};
 use crate::shard::Shard;
-use crate::stream::Stream;
 
 /// The checkpoint size of one deduplication key.
 const DEDUPLICATION_KEY_BYTES: u64 = 20;
@@ -15,8 +14,23 @@ const PENDING_DEAD_LETTER_BYTES: u64 = 16;
 /// The estimated checkpoint size of an empty shard.
 const BASE_BYTES: u64 = 4096;
 
-/// The estimated checkpoint size of a queue, exchange, binding or policy, without its arguments.
+/// The estimated checkpoint size of an exchange or policy, without its arguments.
 const OBJECT_BYTES: usize = 320;
+
+/// The checkpoint size of an empty queue, without its name, arguments and delivery watermarks.
+const QUEUE_BYTES: usize = 48;
+
+/// The allowance for the fixed state that a stream has in addition to that of a queue.
+const STREAM_BYTES: u64 = 128;
+
+/// The checkpoint size of a binding, without its key and arguments.
+const BINDING_BYTES: usize = 24;
+
+/// The checkpoint size of the delivery watermark of one priority.
+const WATERMARK_BYTES: usize = 20;
+
+/// The allowance for the users and the hold of a session, or of a queue that is deleted when unused.
+const USERS_BYTES: u64 = 160;
 
 impl Shard {
     /// Estimates the size of a checkpoint in bytes, erring on the high side.
@@ -43,15 +57,16 @@ impl Shard {
             .queues
             .by_id
             .dormant_in_slots(first_slot, QUEUES_PER_SCAN)
-            .map(DormantSession::checkpoint_bytes);
+            .map(DormantSession::checkpoint_bytes)
+            .map(|bytes| bytes + USERS_BYTES);
         Some(bytes.chain(dormant).sum())
     }
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
     pub fn checkpoint_bytes_of_topology(&self) -> u64 {
-        let objects = self.queues.by_id.len()
-            + self.topology.exchange_count()
-            + self.topology.binding_count();
+        let objects = QUEUE_BYTES * self.queues.by_id.len()
+            + OBJECT_BYTES * self.topology.exchange_count()
+            + BINDING_BYTES * self.topology.binding_count();
         let policies: usize = self
             .policies
             .all()
@@ -61,10 +76,24 @@ impl Shard {
             + self.forwarded_ids.checkpoint_bytes()
             + self.audit.checkpoint_bytes()
             + self.resumption.checkpoint_bytes();
-        let definitions =
-            (OBJECT_BYTES * objects + policies) as u64 + self.topology.arguments_bytes();
+        let definitions = (objects + policies) as u64
+            + self.topology.keys_bytes()
+            + self.topology.arguments_bytes();
         BASE_BYTES + definitions + other_state
     }
+}
+
+/// Estimates the checkpoint size of a queue's name, delivery watermarks and users.
+fn declaration_bytes(queue: &Queue) -> u64 {
+    if queue.role.session().is_some() {
+        return USERS_BYTES;
+    }
+    let watermarks = WATERMARK_BYTES * queue.watermarks.journaled_watermarks().count();
+    let bytes = (queue.definition.name.as_bytes().len() + watermarks) as u64;
+    if queue.definition.auto_delete || queue.settings.expires.is_some() {
+        return bytes + USERS_BYTES;
+    }
+    bytes
 }
 
 /// Estimates the checkpoint size of a queue's arguments and contents.
@@ -73,8 +102,12 @@ fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
     let keys = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count();
     let dead_letters = PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
     let session = queue.role.session().map_or(0, session_checkpoint_bytes);
-    let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
+    let stream = queue
+        .role
+        .stream()
+        .map_or(0, |stream| STREAM_BYTES + stream.checkpoint_bytes());
     arguments
+        + declaration_bytes(queue)
         + queue.index.checkpoint_bytes()
         + queue.arrivals.size_bytes()
         + keys
@@ -82,4 +115,5 @@ fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
         + session
         + stream
         + queue.annotation_bytes()
+        + PauseChange::CHECKPOINT_BYTES * u64::from(queue.is_paused())
 }
