@@ -31,6 +31,10 @@ pub trait Disk: Send + Sync {
     fn rename(&self, source: &str, target: &str) -> io::Result<()>;
     /// Syncs the directory, which makes created, renamed and removed names durable.
     fn sync_folder(&self) -> io::Result<()>;
+    /// Calls [`DiskFile::sync_data`] for each file, in any order or concurrently.
+    fn sync_files(&self, files: &[Self::File]) -> io::Result<()> {
+        files.iter().try_for_each(DiskFile::sync_data)
+    }
     /// Takes an exclusive lock on the named file, creating it if necessary. Fails with `WouldBlock`
     /// if the lock is already held.
     fn lock(&self, name: &str) -> io::Result<Self::Lock>;

@@ -85,12 +85,9 @@ pub struct Journal<D: Disk> {
     pub(crate) segment_space: SegmentSpace,
     pub(crate) counters: AtomicCounters,
     pub(crate) offset_cache: sparse::RecordOffsetCache,
-    /// The checkpoint size in bytes for which disk space is reserved, or 0 if the caller has given
-    /// no estimate.
-    pub(crate) checkpoint_bytes: AtomicU64,
     /// The number of records committed when the caller last estimated the checkpoint size.
     pub(crate) records_at_estimate: AtomicU64,
-    /// The caller's latest estimate of the size of the next checkpoints.
+    /// The caller's latest estimate of the size of the next checkpoints, or 0 if it has given none.
     pub(crate) checkpoint_estimate: AtomicU64,
     /// The bytes by which callers have raised the expected checkpoint size since the last estimate,
     /// through `admit_checkpoint_bytes` and `grow_checkpoint_reserve`.
@@ -98,8 +95,6 @@ pub struct Journal<D: Disk> {
     /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
     /// such files were allocated.
     pub(crate) checkpoint_reserved_bytes: AtomicU64,
-    /// The observed checkpoint growth per record, in bytes.
-    pub(crate) checkpoint_record_bytes: AtomicU64,
     /// The journal's total of written bytes at the last saved `ResumePoint`, from which recovery
     /// can start reading the log.
     pub(crate) bytes_at_resume_point: AtomicU64,

@@ -74,12 +74,13 @@ impl CommitProgress {
         shards.get(&shard).map(Arc::clone)
     }
 
-    /// Returns the number of shards that have records.
-    pub(crate) fn shard_count(&self) -> usize {
+    /// Returns the number of shards that have records, but at most `count_max`.
+    pub(crate) fn count_shards_up_to(&self, count_max: usize) -> usize {
         let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
         shards
             .values()
             .filter(|indexes| indexes.appended() > 0)
+            .take(count_max)
             .count()
     }
 

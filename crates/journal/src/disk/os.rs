@@ -14,6 +14,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread;
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -142,6 +143,29 @@ impl Disk for OsDisk {
 
     fn sync_folder(&self) -> io::Result<()> {
         self.directory.sync_all()
+    }
+
+    /// Syncs on several threads, because the kernel combines the file system commits and the cache
+    /// flushes of concurrent syncs.
+    fn sync_files(&self, files: &[OsFile]) -> io::Result<()> {
+        let sync_each = |files: &[OsFile]| files.iter().try_for_each(DiskFile::sync_data);
+        if files.len() <= SYNCS_PER_THREAD {
+            return sync_each(files);
+        }
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for part in files.chunks(SYNCS_PER_THREAD) {
+                match thread::Builder::new().spawn_scoped(scope, move || sync_each(part)) {
+                    Ok(thread) => threads.push(thread),
+                    Err(_) => sync_each(part)?,
+                }
+            }
+            threads.into_iter().try_for_each(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| io::Error::other("a thread failed while syncing a file"))?
+            })
+        })
     }
 
     fn lock(&self, name: &str) -> io::Result<File> {
@@ -499,6 +523,7 @@ impl DiskFile for OsFile {
 const UNKNOWN_OFFSET: u64 = u64::MAX;
 /// The maximum number of buffers that Linux accepts in one `pwritev` call.
 const SLICES_MAX: usize = 1024;
+const SYNCS_PER_THREAD: usize = 4;
 const ZEROS_BYTES: u64 = 1 << 20;
 const DIRECT_WRITE_BUFFER_BYTES: usize = 512 << 10;
 /// The minimum length of a read with direct I/O. Shorter reads go through the page cache.

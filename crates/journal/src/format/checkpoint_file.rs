@@ -14,7 +14,7 @@ use std::io;
 use menzil_model::ShardId;
 
 use crate::disk::{Disk, DiskFile, read_all};
-use crate::format::names::{FileName, write_atomic};
+use crate::format::names::{FileName, NewFile, write_each_atomic};
 use crate::layout::{u32_at, u64_at, write_field};
 
 /// Returns the number of bytes that a checkpoint uses in its file, or `None` if its header is
@@ -69,13 +69,29 @@ pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u
 
 /// Writes one of the two copies of a checkpoint as a new file, without using reserved space.
 pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
-    let (shard, index) = name
-        .checkpoint_position()
-        .ok_or(io::ErrorKind::InvalidInput)?;
-    let header = encode_header(shard, index, payload);
-    let mut parts = vec![header.as_slice()];
-    parts.extend_from_slice(payload);
-    write_atomic(disk, &name.to_string(), &parts)
+    write_each(disk, &[(name, payload)])
+}
+
+/// The name of one copy of a checkpoint, and the parts of its payload.
+pub(crate) type NamedPayload<'a> = (FileName, &'a [&'a [u8]]);
+
+/// As [`write()`] for each file, with shared syncs.
+pub(crate) fn write_each<D: Disk>(disk: &D, payloads: &[NamedPayload<'_>]) -> io::Result<()> {
+    let mut headers = Vec::new();
+    for (name, payload) in payloads {
+        let (shard, index) = name
+            .checkpoint_position()
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        headers.push(encode_header(shard, index, payload));
+    }
+    let mut files = Vec::new();
+    for ((name, payload), header) in payloads.iter().zip(&headers) {
+        let name = name.to_string();
+        let mut parts = vec![header.as_slice()];
+        parts.extend_from_slice(payload);
+        files.push(NewFile { name, parts });
+    }
+    write_each_atomic(disk, &files)
 }
 
 pub(crate) fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u8; HEADER_BYTES] {

@@ -144,6 +144,32 @@ impl FileInventory {
         self.write_both_copies(disk, names)
     }
 
+    /// Extends both copies, if necessary, so that they can list the checkpoints of this number of
+    /// shards without taking more disk space.
+    pub(crate) fn make_room_for_checkpoints<D: Disk>(
+        &self,
+        disk: &D,
+        shards: usize,
+    ) -> io::Result<()> {
+        let names = self.required_files.iter().flatten();
+        let data_files = names.filter(|name| name.checkpoint_position().is_none());
+        let list_bytes =
+            data_files.count() * DATA_LINE_BYTES + 2 * shards * CHECKPOINT_LINE_BYTES_MAX;
+        let required_length = (sector_count(list_bytes) as u64 * SECTOR).next_multiple_of(PAGE);
+        for (name, state) in INVENTORIES.into_iter().zip(self.copies) {
+            if !matches!(state, CopyState::Intact(_)) {
+                continue;
+            }
+            let file = disk.open(name)?;
+            let length = file.len()?;
+            if length < required_length {
+                file.write_at(&vec![0; to_usize(required_length - length)], length)?;
+                file.sync_data()?;
+            }
+        }
+        Ok(())
+    }
+
     fn are_both_copies_current(&self) -> bool {
         self.copies == [CopyState::Intact(self.generation); 2]
     }
@@ -266,6 +292,9 @@ fn sector_count(list_bytes: usize) -> usize {
     list_bytes.div_ceil(CRC_OFFSET - LIST_OFFSET).max(1)
 }
 
+/// The length of a segment's line in the list. That of a cold file is shorter.
+const DATA_LINE_BYTES: usize = 19;
+const CHECKPOINT_LINE_BYTES_MAX: usize = 48;
 const LIST_OFFSET: usize = 16;
 const CRC_OFFSET: usize = 508;
 

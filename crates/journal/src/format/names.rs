@@ -137,27 +137,63 @@ pub(crate) fn quarantine_name<D: Disk>(disk: &D, name: &str) -> io::Result<Strin
 /// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the
 /// directory.
 pub(crate) fn write_atomic<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
-    let temporary = temporary_name(name);
-    let written = disk.create(&temporary).and_then(|file| {
-        write_and_sync(&file, parts)?;
-        disk.rename(&temporary, name)?;
+    let name = name.to_owned();
+    let parts = parts.to_vec();
+    write_each_atomic(disk, &[NewFile { name, parts }])
+}
+
+/// The name and the contents of a file that is to be written.
+pub(crate) struct NewFile<'a> {
+    pub(crate) name: String,
+    pub(crate) parts: Vec<&'a [u8]>,
+}
+
+/// As [`write_atomic`] for each file, with shared syncs. A power failure may keep any of the files.
+pub(crate) fn write_each_atomic<D: Disk>(disk: &D, files: &[NewFile<'_>]) -> io::Result<()> {
+    if files.is_empty() {
+        return Ok(());
+    }
+    let written = write_temporary_files(disk, files).and_then(|()| {
+        for file in files {
+            disk.rename(&temporary_name(&file.name), &file.name)?;
+        }
         disk.sync_folder()
     });
     if written.is_err() {
-        // Report the original error. The next open removes a leftover temporary file.
-        drop(disk.remove(&temporary));
+        for file in files {
+            // Report the original error. The next open removes a leftover temporary file.
+            drop(disk.remove(&temporary_name(&file.name)));
+        }
     }
     written
 }
 
+fn write_temporary_files<D: Disk>(disk: &D, files: &[NewFile<'_>]) -> io::Result<()> {
+    for group in files.chunks(OPEN_FILES_MAX) {
+        let mut handles = Vec::new();
+        for file in group {
+            let handle = disk.create(&temporary_name(&file.name))?;
+            write_parts(&handle, &file.parts)?;
+            handles.push(handle);
+        }
+        disk.sync_files(&handles)?;
+    }
+    Ok(())
+}
+
 /// Writes the parts one after the other and syncs the file.
 pub(crate) fn write_and_sync(file: &impl DiskFile, parts: &[&[u8]]) -> io::Result<()> {
+    write_parts(file, parts)?;
+    file.sync_data()
+}
+
+fn write_parts(file: &impl DiskFile, parts: &[&[u8]]) -> io::Result<()> {
     let mut offset = 0;
     for part in parts {
         file.write_at(part, offset)?;
         offset += part.len() as u64;
     }
-    file.sync_data()
+    Ok(())
 }
 
 /// Returns the temporary name that a file has until it is complete.
@@ -187,6 +223,8 @@ pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
     "checkpoint-reserve-2",
     "checkpoint-reserve-3",
 ];
+/// The number of new files that are open and synced at the same time.
+const OPEN_FILES_MAX: usize = 32;
 const COPY_SUFFIX: &str = ".copy";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 /// The name prefix of files that a repair or recovery has quarantined.

@@ -8,6 +8,9 @@
 //! removed, and after that the segments that are no longer needed. Each checkpoint is written
 //! twice, except on a full disk.
 //!
+//! The checkpoints of several shards can be installed together. Each step is then done for all of
+//! them before the next begins, so they share the syncs and the update of the inventory.
+//!
 //! The *inventory* lists the files that the data directory must have.
 
 use std::fmt;
@@ -19,11 +22,12 @@ use menzil_model::{Map, ShardId};
 use crate::append::space::Space;
 use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
-use crate::format::checkpoint_file;
-use crate::format::names::{FileName, write_atomic};
+use crate::format::checkpoint_file::{self, NamedPayload};
+use crate::format::names::FileName;
 use crate::index::releases::ReferenceChange;
 use crate::journal::preparer::directory_error;
-use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, reserve, write_lock};
+use crate::layout::PAGE;
 
 /// The reason why a checkpoint was not installed. The previous checkpoint stays current.
 #[derive(Debug)]
@@ -96,6 +100,12 @@ pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
     Freeze { index, ..freeze }
 }
 
+/// A checkpoint that is being installed.
+struct NewCheckpoint<'a> {
+    freeze: Freeze,
+    payload: Vec<&'a [u8]>,
+}
+
 impl<D: Disk> Journal<D> {
     /// Marks the point for a checkpoint. Call it with the shard locked, after all of its appends
     /// and releases, and pass the state of that moment to
@@ -124,94 +134,160 @@ impl<D: Disk> Journal<D> {
         freeze: Freeze,
         payload: &[&[u8]],
     ) -> Result<(), CheckpointError> {
-        let Freeze {
-            shard,
-            index,
-            unneeded_files,
-        } = freeze;
+        let payload = payload.to_vec();
+        self.install_together(&[NewCheckpoint { freeze, payload }])
+    }
+
+    /// As [`install_checkpoint`](Self::install_checkpoint) for each freeze and payload, with shared
+    /// syncs. Returns the result of each checkpoint. A crash may keep any of them.
+    pub fn install_checkpoints(
+        &self,
+        checkpoints: &[(Freeze, Vec<u8>)],
+    ) -> Vec<Result<(), CheckpointError>> {
+        let batch: Vec<_> = checkpoints
+            .iter()
+            .map(|(freeze, payload)| NewCheckpoint {
+                freeze: freeze.clone(),
+                payload: vec![payload.as_slice()],
+            })
+            .collect();
+        self.install_or_split(&batch)
+    }
+
+    /// Installs the batch, or else each of its halves, so that one failure does not affect the
+    /// other shards. On a full disk, this writes one checkpoint at a time, and each can use the
+    /// space that the previous one freed.
+    fn install_or_split(&self, batch: &[NewCheckpoint<'_>]) -> Vec<Result<(), CheckpointError>> {
+        if batch.is_empty() {
+            return Vec::new();
+        }
+        match self.install_together(batch) {
+            Ok(()) => batch.iter().map(|_| Ok(())).collect(),
+            Err(error) if batch.len() == 1 => vec![Err(error)],
+            Err(_) => batch
+                .chunks(batch.len().div_ceil(2))
+                .flat_map(|half| self.install_or_split(half))
+                .collect(),
+        }
+    }
+
+    fn install_together(&self, batch: &[NewCheckpoint<'_>]) -> Result<(), CheckpointError> {
         match self.check_not_failed() {
             Ok(()) | Err(StorageError::Closed) => {}
             Err(error) => return Err(CheckpointError::Storage(error)),
         }
 
-        let committed = self.committed(shard);
-        if committed < index {
-            return Err(CheckpointError::NotCommitted { index, committed });
-        }
         let mut checkpoints = lock_mutex(&self.checkpoints);
-        let current = checkpoints.get(&shard).copied();
-        if let Some(current) = current
-            && index < current
-        {
-            return Err(CheckpointError::Older { current });
-        }
-
-        self.store_checkpoint(shard, index, payload, current)?;
-        checkpoints.insert(shard, index);
+        let new_indexes = self.check_indexes(batch, &checkpoints)?;
+        let files = self.write_missing_files(batch, &checkpoints)?;
+        self.update_file_inventory(|names| {
+            names.retain(|name| !is_older_checkpoint(*name, &new_indexes));
+            names.extend(files);
+        })
+        .map_err(|error| self.mark_failed(directory_error("installing a checkpoint", error)))
+        .map_err(CheckpointError::Storage)?;
+        checkpoints.extend(new_indexes.clone());
         drop(checkpoints);
-        let bytes = payload.iter().map(|part| part.len() as u64).sum();
-        self.counters.count_checkpoint(bytes);
-        // The checkpoint may have used one of the files that reserve space for a full disk.
+
+        for checkpoint in batch {
+            self.counters
+                .count_checkpoint(total_bytes(&checkpoint.payload));
+        }
+        // A checkpoint may have used one of the files that reserve space for a full disk.
         self.schedule_reserve_file_check();
         self.wake_reclamation_thread();
-        self.free_superseded_files(shard, index, &unneeded_files)
+        self.free_superseded_files(batch, &new_indexes)
     }
 
-    /// Frees the older checkpoints and the record files that the checkpoint at `index` supersedes.
+    /// Checks that each checkpoint is committed, is not older than the current one, and is the only
+    /// one of its shard. Returns their indexes.
+    fn check_indexes(
+        &self,
+        batch: &[NewCheckpoint<'_>],
+        current_indexes: &Map<ShardId, u64>,
+    ) -> Result<Map<ShardId, u64>, CheckpointError> {
+        let mut new_indexes = Map::default();
+        for checkpoint in batch {
+            let Freeze { shard, index, .. } = checkpoint.freeze;
+            let committed = self.committed(shard);
+            if committed < index {
+                return Err(CheckpointError::NotCommitted { index, committed });
+            }
+            if let Some(&current) = current_indexes.get(&shard)
+                && index < current
+            {
+                return Err(CheckpointError::Older { current });
+            }
+            if let Some(current) = new_indexes.insert(shard, index) {
+                return Err(CheckpointError::Older { current });
+            }
+        }
+        Ok(new_indexes)
+    }
+
+    /// Frees the older checkpoints and the record files that the batch supersedes.
     fn free_superseded_files(
         &self,
-        shard: ShardId,
-        index: u64,
-        unneeded_files: &[u64],
+        batch: &[NewCheckpoint<'_>],
+        new_indexes: &Map<ShardId, u64>,
     ) -> Result<(), CheckpointError> {
         let mut locations = write_lock(&self.locations);
-        locations.mark_files_unneeded(shard, unneeded_files);
+        for NewCheckpoint { freeze, .. } in batch {
+            locations.mark_files_unneeded(freeze.shard, &freeze.unneeded_files);
+        }
         if self.space() == Space::Full {
             locations.abort_blocking_backups();
         }
 
         let freed_files = locations.take_unneeded_files();
         drop(locations);
-        self.remove_older_checkpoints(shard, index)
+        self.remove_older_checkpoints(new_indexes)
             .and_then(|()| self.recycle_files(freed_files))
             .map_err(|error| self.mark_failed(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
     }
 
-    /// Writes both copies of a checkpoint, and lists them in the inventory in place of older ones.
-    /// `current` is the index of the shard's current checkpoint.
-    fn store_checkpoint(
+    /// Writes the first copies of the checkpoints, and then the second copies. Returns the names of
+    /// all of their files that are durable.
+    fn write_missing_files(
         &self,
-        shard: ShardId,
-        index: u64,
-        payload: &[&[u8]],
-        current: Option<u64>,
-    ) -> Result<(), CheckpointError> {
-        // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved space
-        // without freeing any.
-        let is_new = current != Some(index) || !self.is_checkpoint_on_disk(shard, index, payload);
-        if is_new {
-            self.write_checkpoint(shard, index, payload)?;
-        }
-
-        let [first, copy] = FileName::checkpoint_files(shard, index);
-        let mut has_copy =
-            !is_new && matches!(checkpoint_file::read(&self.disk, copy), Ok(Some(_)));
-        if !has_copy {
-            has_copy = self
-                .write_second_checkpoint_copy(copy, payload)
-                .map_err(CheckpointError::Io)?;
-        }
-
-        self.update_file_inventory(|names| {
-            names.retain(|name| !is_older_checkpoint(*name, shard, index));
-            names.insert(first);
-            if has_copy {
-                names.insert(copy);
+        batch: &[NewCheckpoint<'_>],
+        current_indexes: &Map<ShardId, u64>,
+    ) -> Result<Vec<FileName>, CheckpointError> {
+        let mut names = Vec::new();
+        let mut first_copies = Vec::new();
+        let mut second_copies = Vec::new();
+        for NewCheckpoint { freeze, payload } in batch {
+            let Freeze { shard, index, .. } = *freeze;
+            let [first, second] = FileName::checkpoint_files(shard, index);
+            // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved
+            // space without freeing any.
+            let is_new = current_indexes.get(&shard) != Some(&index)
+                || !self.is_checkpoint_on_disk(shard, index, payload);
+            names.push(first);
+            if is_new {
+                first_copies.push((first, payload.as_slice()));
             }
-        })
-        .map_err(|error| self.mark_failed(directory_error("installing a checkpoint", error)))
-        .map_err(CheckpointError::Storage)
+            if !is_new && matches!(checkpoint_file::read(&self.disk, second), Ok(Some(_))) {
+                names.push(second);
+            } else {
+                second_copies.push((second, payload.as_slice()));
+            }
+        }
+
+        if second_copies.len() > 1 {
+            // The new files may take the last free space, and listing them must not fail.
+            reserve::ensure_inventory_room(self).map_err(write_error)?;
+        }
+        self.write_first_checkpoint_copies(&first_copies)
+            .map_err(write_error)?;
+        if self
+            .write_second_checkpoint_copies(&second_copies)
+            .map_err(write_error)?
+        {
+            names.extend(second_copies.iter().map(|(name, _)| *name));
+        }
+        Ok(names)
     }
 
     /// Returns the total size of the files that the next checkpoints would free.
@@ -269,54 +345,48 @@ impl<D: Disk> Journal<D> {
         is_identical || self.space() == Space::Full || self.free_bytes().is_some_and(lacks_space)
     }
 
-    fn write_checkpoint(
-        &self,
-        shard: ShardId,
-        index: u64,
-        payload: &[&[u8]],
-    ) -> Result<(), CheckpointError> {
-        let name = FileName::Checkpoint(shard, index).to_string();
-        let header = checkpoint_file::encode_header(shard, index, payload);
-        let mut parts = vec![header.as_slice()];
-        parts.extend_from_slice(payload);
-        let written = match write_atomic(&self.disk, &name, &parts) {
-            Err(error) if is_disk_full(&error) => {
-                self.write_checkpoint_to_reserve_file(&name, &parts)
-            }
-            written => written,
-        };
-        written.map_err(|error| {
-            if is_disk_full(&error) {
-                CheckpointError::Full
-            } else {
-                CheckpointError::Io(error)
-            }
-        })
+    /// Writes the first copies of checkpoints. Only a single checkpoint may use a reserve file,
+    /// because the checkpoint that it replaces must become the next reserve file.
+    fn write_first_checkpoint_copies(&self, files: &[NamedPayload<'_>]) -> io::Result<()> {
+        let written = checkpoint_file::write_each(&self.disk, files);
+        if written.as_ref().is_err_and(is_disk_full)
+            && let [(name, payload)] = files
+            && let Some((shard, index)) = name.checkpoint_position()
+        {
+            let header = checkpoint_file::encode_header(shard, index, payload);
+            let mut parts = vec![header.as_slice()];
+            parts.extend_from_slice(payload);
+            return self.write_checkpoint_to_reserve_file(&name.to_string(), &parts);
+        }
+        written
     }
 
-    /// Writes the second copy of a checkpoint. Returns false if that would take space that the next
-    /// checkpoints need; a later checkpoint tries again.
-    pub(crate) fn write_second_checkpoint_copy(
+    /// Writes the second copies of checkpoints. Returns false if that would take space that the
+    /// next checkpoints need; a later checkpoint tries again.
+    pub(crate) fn write_second_checkpoint_copies(
         &self,
-        name: FileName,
-        payload: &[&[u8]],
+        files: &[NamedPayload<'_>],
     ) -> io::Result<bool> {
-        let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
+        let bytes: u64 = files
+            .iter()
+            .map(|(_, payload)| total_bytes(payload).next_multiple_of(PAGE))
+            .sum();
         let required_bytes = bytes + self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
         let lacks_space = self.space() == Space::Full
             && self.free_bytes().is_none_or(|free| free < required_bytes);
         if lacks_space {
             return Ok(false);
         }
-        match checkpoint_file::write(&self.disk, name, payload) {
+        match checkpoint_file::write_each(&self.disk, files) {
             Err(error) if is_disk_full(&error) => Ok(false),
             written => written.map(|()| true),
         }
     }
 
-    pub(crate) fn remove_older_checkpoints(&self, shard: ShardId, index: u64) -> io::Result<()> {
+    /// Removes the checkpoints of these shards that are older than the given indexes.
+    pub(crate) fn remove_older_checkpoints(&self, indexes: &Map<ShardId, u64>) -> io::Result<()> {
         for name in self.disk.list()? {
-            if is_older_checkpoint(FileName::parse(&name), shard, index) {
+            if is_older_checkpoint(FileName::parse(&name), indexes) {
                 self.recycle_checkpoint_file(&name)?;
             }
         }
@@ -324,10 +394,22 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Whether the file belongs to an earlier checkpoint of the shard.
-fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
+/// Whether the file belongs to a checkpoint of one of the shards, from before that shard's index.
+fn is_older_checkpoint(name: FileName, indexes: &Map<ShardId, u64>) -> bool {
     name.checkpoint_position()
-        .is_some_and(|(file_shard, file_index)| file_shard == shard && file_index < index)
+        .is_some_and(|(shard, index)| indexes.get(&shard).is_some_and(|newer| index < *newer))
+}
+
+fn total_bytes(payload: &[&[u8]]) -> u64 {
+    payload.iter().map(|part| part.len() as u64).sum()
+}
+
+fn write_error(error: io::Error) -> CheckpointError {
+    if is_disk_full(&error) {
+        CheckpointError::Full
+    } else {
+        CheckpointError::Io(error)
+    }
 }
 
 #[cfg(test)]

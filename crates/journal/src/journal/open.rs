@@ -135,7 +135,6 @@ impl<D: Disk> Journal<D> {
             segment_space: SegmentSpace::default(),
             counters: AtomicCounters::default(),
             offset_cache: crate::journal::sparse::RecordOffsetCache::default(),
-            checkpoint_bytes: AtomicU64::new(0),
             reclamation: Reclamation::default(),
             space_available_hook: OnceLock::new(),
             reclamation_backlog_bytes: AtomicU64::new(0),
@@ -143,7 +142,6 @@ impl<D: Disk> Journal<D> {
             checkpoint_estimate: AtomicU64::new(0),
             checkpoint_added_bytes: AtomicU64::new(0),
             checkpoint_reserved_bytes: AtomicU64::new(0),
-            checkpoint_record_bytes: AtomicU64::new(0),
             bytes_at_resume_point: AtomicU64::new(0),
             failure: OnceLock::new(),
             report: recovered.report,
@@ -161,7 +159,7 @@ impl<D: Disk> Journal<D> {
                     continue;
                 }
                 let is_written = self
-                    .write_second_checkpoint_copy(name, &[&checkpoint.payload])
+                    .write_second_checkpoint_copies(&[(name, &[checkpoint.payload.as_slice()])])
                     .map_err(OpenError::io(name.to_string()))?;
                 if is_written {
                     written.push(name);

@@ -157,6 +157,7 @@ impl<D: Disk> Journal<D> {
         }
         let allocate = || {
             reserve::ensure_log_reserve_file(self)?;
+            reserve::ensure_inventory_room(self)?;
             reserve::ensure_reclamation_reserve_file(self)
         };
         while let Err(error) = allocate() {

@@ -9,7 +9,7 @@
 
 use std::io;
 
-use menzil_model::{Class, Position, ShardId};
+use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::cold;
 use crate::disk::Disk;
@@ -172,7 +172,7 @@ impl<D: Disk> Journal<D> {
             let files = FileName::checkpoint_files(shard, index);
             // Every checkpoint is older than index `u64::MAX`, so this removes all of them.
             self.update_file_inventory(|names| names.retain(|name| !files.contains(name)))
-                .and_then(|()| self.remove_older_checkpoints(shard, u64::MAX))
+                .and_then(|()| self.remove_older_checkpoints(&Map::from_iter([(shard, u64::MAX)])))
                 .map_err(|error| {
                     self.mark_failed(directory_error("removing a checkpoint", error))
                 })?;

@@ -172,7 +172,11 @@ impl<D: Disk> Journal<D> {
         }
         // Keep one more reserve file than there are shards: a checkpoint may free nothing, and the
         // next one still needs space.
-        let count = self.commit_progress.shard_count().max(1) + 1;
+        let count = self
+            .commit_progress
+            .count_shards_up_to(CHECKPOINT_RESERVES.len())
+            .max(1)
+            + 1;
         let mut reserves: Vec<_> = CHECKPOINT_RESERVES
             .into_iter()
             .take(count)
@@ -220,6 +224,13 @@ pub(crate) fn ensure_reclamation_reserve_file<D: Disk>(journal: &Journal<D>) -> 
     )
 }
 
+/// Ensures that the inventory (the list of required files) has room for the checkpoints of all
+/// shards, so that they can be listed on a full disk.
+pub(crate) fn ensure_inventory_room<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+    let shards = journal.commit_progress.count_shards_up_to(usize::MAX);
+    lock_mutex(&journal.inventory).make_room_for_checkpoints(&journal.disk, shards)
+}
+
 /// Ensures that each checkpoint reserve file is large enough: it has at least the configured size
 /// and the expected checkpoint size. If there is no estimate, twice the size of the largest
 /// checkpoint is expected. Sizes are whole pages, so that zeros can be written with direct I/O.
@@ -233,20 +244,26 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     let mut required_bytes = journal.options.checkpoint_reserve_bytes;
     let expected = journal.expected_checkpoint_bytes();
     required_bytes = required_bytes.max(expected);
-    for name in journal.disk.list()? {
-        if expected == 0 && matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
-            required_bytes = required_bytes.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
+    if expected == 0 {
+        for name in journal.disk.list()? {
+            if matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
+                let length = journal.disk.open(&name)?.len()?;
+                required_bytes = required_bytes.max(length.saturating_mul(2));
+            }
         }
     }
 
+    let length_with = |headroom_bytes| {
+        let bytes = required_bytes.saturating_add(headroom_bytes);
+        bytes.checked_next_multiple_of(PAGE).unwrap_or(bytes)
+    };
     // Add headroom, so that the reserve files are not recreated for each new segment while the
-    // queues grow.
-    let with_headroom = required_bytes.saturating_add(expected / 2);
-    let new_length = with_headroom
-        .checked_next_multiple_of(PAGE)
-        .unwrap_or(with_headroom);
+    // queues grow. It is optional, so it takes only a small share of the remaining space.
+    let free_bytes = journal.free_bytes().unwrap_or(u64::MAX);
+    let headroom_bytes_max = free_bytes.saturating_sub(required_bytes) / 16;
+    let new_length = length_with((expected / 4).min(headroom_bytes_max));
     let length_max = match excess {
-        ExcessSpace::Release => new_length,
+        ExcessSpace::Release => length_with(expected),
         ExcessSpace::Keep => u64::MAX,
     };
     for (_, reserve) in journal.checkpoint_reserve_files() {

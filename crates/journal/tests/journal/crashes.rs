@@ -223,29 +223,50 @@ impl World {
         }
     }
 
+    /// Installs the frozen checkpoints, either together or one after the other.
     fn checkpoints(&mut self) -> bool {
-        (1..=3).all(|shard| self.checkpoint(shard))
+        if self.random.below(2) == 0 {
+            return (1..=3).all(|shard| self.checkpoint(shard));
+        }
+        let (shards, batch): (Vec<_>, Vec<_>) = (1..=3)
+            .filter_map(|shard| Some((shard, self.begin_checkpoint(shard)?)))
+            .unzip();
+        let results = self.journal().install_checkpoints(&batch);
+        for (shard, result) in shards.into_iter().zip(&results) {
+            if result.is_ok() {
+                self.finish_checkpoint(shard);
+            }
+        }
+        results.iter().all(Result::is_ok)
     }
 
     fn checkpoint(&mut self, shard: u32) -> bool {
+        let Some((freeze, payload)) = self.begin_checkpoint(shard) else {
+            return true;
+        };
+        let parts = [&payload[..payload.len() / 2], &payload[payload.len() / 2..]];
+        let installed = self.journal().install_checkpoint(freeze, &parts);
+        if installed.is_ok() {
+            self.finish_checkpoint(shard);
+        }
+        installed.is_ok()
+    }
+
+    fn begin_checkpoint(&mut self, shard: u32) -> Option<(Freeze, Vec<u8>)> {
         let model = self.models.get_mut(&shard).unwrap();
         let frozen = model.frozen.take_if(|(freeze, _)| {
             let older = model.checkpoint.as_ref().map_or(0, |(at, _)| *at);
             freeze.index() <= model.committed as u64 && freeze.index() > older
         });
-        let Some((freeze, references)) = frozen else {
-            return true;
-        };
-        let payload = vec![shard as u8; self.random.below(3000) as usize];
-        let parts = [&payload[..payload.len() / 2], &payload[payload.len() / 2..]];
+        let (freeze, references) = frozen?;
         model.attempted = Some((freeze.index(), references));
-        let installed = self.journal().install_checkpoint(freeze, &parts);
-        if installed.is_ok() {
-            self.checkpoints += 1;
-            let model = self.models.get_mut(&shard).unwrap();
-            model.checkpoint = model.attempted.take();
-        }
-        installed.is_ok()
+        Some((freeze, vec![shard as u8; self.random.below(3000) as usize]))
+    }
+
+    fn finish_checkpoint(&mut self, shard: u32) {
+        self.checkpoints += 1;
+        let model = self.models.get_mut(&shard).unwrap();
+        model.checkpoint = model.attempted.take();
     }
 
     fn read(&mut self) {

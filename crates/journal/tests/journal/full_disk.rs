@@ -131,6 +131,34 @@ fn reserves_are_whole_pages() {
 }
 
 #[test]
+fn the_reserves_follow_the_size_of_the_state_and_not_its_growth() {
+    const STATE_BYTES: u64 = 2 << 20;
+    let disk = MemoryDisk::new(1);
+    let options = Options {
+        segment_bytes: 4 << 20,
+        ..small_options()
+    };
+    let (journal, _) = open_with(&disk, options).unwrap();
+    journal.expect_checkpoint_bytes(1);
+    journal.prepare().unwrap();
+    let used = disk.used();
+    disk.set_capacity(Some(used + 4 * STATE_BYTES));
+    for _ in 0..20_000 {
+        append(&journal, 1, b"declared");
+    }
+    journal.step().unwrap();
+    journal.expect_checkpoint_bytes(STATE_BYTES);
+    assert_eq!(journal.prepare().unwrap(), Space::Ample);
+    assert!(disk.used() > used + 2 * STATE_BYTES);
+
+    // An earlier, larger estimate does not keep the disk full.
+    journal.expect_checkpoint_bytes(3 * STATE_BYTES);
+    assert_eq!(journal.prepare().unwrap(), Space::Full);
+    journal.expect_checkpoint_bytes(STATE_BYTES);
+    assert_eq!(journal.prepare().unwrap(), Space::Ample);
+}
+
+#[test]
 fn a_checkpoint_that_frees_nothing_leaves_space_for_the_next() {
     let options = Options {
         checkpoint_reserve_bytes: 32 << 10,

@@ -1,6 +1,7 @@
 //! Integration tests of the journal, through its public interface.
 
 mod backup;
+mod checkpoint_batches;
 mod common;
 mod crashes;
 mod damage;
