@@ -239,6 +239,9 @@ fn referenced_ranges(state: &State) -> VecDeque<std::ops::Range<u64>> {
 /// The receiving side. Unless it completes, pass it to [`crate::Engine::abandon_snapshot`].
 pub struct SnapshotReceiver {
     pub(crate) shard: ShardId,
+    /// Whether the checkpoint is installed. The engine must not ask the journal, which would wait
+    /// for the checkpoints of other shards.
+    pub(crate) has_checkpoint: bool,
     settings: ShardSettings,
     begin: Option<Begin>,
     /// The checkpoint's encoded facts, until all have arrived and are decoded into `state`.
@@ -271,6 +274,7 @@ impl SnapshotReceiver {
     pub(crate) fn new(shard: ShardId, settings: ShardSettings) -> Self {
         Self {
             shard,
+            has_checkpoint: false,
             settings,
             begin: None,
             facts: Vec::new(),
@@ -336,6 +340,7 @@ impl SnapshotReceiver {
         journal
             .install_checkpoint(freeze, &payload)
             .map_err(SnapshotError::WriteCheckpoint)?;
+        self.has_checkpoint = true;
         self.state = Some(state);
         self.facts = Vec::new();
         Ok(())

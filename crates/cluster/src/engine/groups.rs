@@ -272,12 +272,7 @@ impl<D: Disk> Engine<D> {
 
     pub fn abandon_snapshot(&mut self, receiver: &SnapshotReceiver) {
         // Without its checkpoint the shard has nothing on disk, and must get no record.
-        if self
-            .context
-            .journal
-            .checkpoint_index(receiver.shard)
-            .is_some()
-        {
+        if receiver.has_checkpoint {
             self.mark_shard_vacant(receiver.shard, None);
         }
     }
