@@ -54,14 +54,22 @@ impl Checkpoint {
     /// Writes the checkpoint. After a successful write, pass the checkpoint to
     /// [`crate::Engine::record_checkpoint`].
     pub fn install<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), CheckpointError> {
+        match self.take_encoded() {
+            Some((freeze, payload)) => journal.install_checkpoint(freeze, &[&payload]),
+            None => Ok(()),
+        }
+    }
+
+    /// Encodes the frozen state for [`Journal::install_checkpoints`], as an alternative to
+    /// [`Checkpoint::install`]. Returns `None` if the state has already been taken.
+    pub fn take_encoded(&mut self) -> Option<(Freeze, Vec<u8>)> {
         let mut payload = start_payload(&Record::Start(self.position.start.clone()));
         let mut write = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
-        match self.content.take() {
-            Some(Content::Shard(frozen)) => frozen.write(&mut write),
-            Some(Content::Catalog(facts)) => facts.iter().for_each(write),
-            None => return Ok(()),
+        match self.content.take()? {
+            Content::Shard(frozen) => frozen.write(&mut write),
+            Content::Catalog(facts) => facts.iter().for_each(write),
         }
-        journal.install_checkpoint(self.position.freeze.clone(), &[&payload])
+        Some((self.position.freeze.clone(), payload))
     }
 }
 

@@ -8,7 +8,9 @@
 //! A *checkpoint* is a stored copy of a shard's durable state. Recovery replays only the records
 //! that follow it. To *freeze* a shard is to copy its state together with its journal position.
 
+mod batch;
 mod replicas;
+mod round;
 
 pub(crate) use replicas::checkpoint_replica;
 
@@ -19,9 +21,11 @@ use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_cluster::write_checkpoint_fact;
-use menzil_journal::CheckpointError;
+use menzil_journal::{CheckpointError, Space};
 use menzil_model::{Fact, ShardId};
 
+use self::batch::CheckpointBatch;
+use self::round::Round;
 use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::resources::alarms::Alarm;
@@ -209,22 +213,57 @@ fn checkpoint_shards(node: &Node) {
     if let Err(error) = checkpoint_vacant_and_catalog(node) {
         log::warn(CHECKPOINT_FAILED, &[("why", &error.to_string())]);
     }
-    for shard in node.shards.all() {
-        if let Err(error) = checkpoint_shard(node, &shard) {
-            log::warn(
-                CHECKPOINT_FAILED,
-                &[("virtual_host", &shard.name), ("why", &error)],
-            );
+    let mut round = Round::begin(node);
+    let mut shards = node.shards.all();
+    while checkpoint_batch(node, &mut shards) {
+        let mut due = round.take_due_shards(node).into_iter();
+        while checkpoint_batch(node, &mut due) {}
+    }
+}
+
+/// Checkpoints as many of the shards as fit in one batch. Returns whether any may be left.
+fn checkpoint_batch(node: &Node, shards: &mut impl Iterator<Item = Arc<ShardDriver>>) -> bool {
+    let mut batch = CheckpointBatch::new();
+    for shard in shards {
+        if let Err(error) = add_checkpoint(node, &shard, &mut batch) {
+            log_failure(&shard, &error);
+        }
+        if batch.is_full() {
+            break;
         }
     }
+    let is_full = batch.is_full();
+    install_batch(node, &mut batch);
+    is_full
+}
+
+fn install_batch(node: &Node, batch: &mut CheckpointBatch<Arc<ShardDriver>>) {
+    for (shard, result) in batch.install(node) {
+        if let Err(error) = result {
+            log_failure(&shard, &error.to_string());
+        }
+    }
+}
+
+fn log_failure(shard: &ShardDriver, error: &str) {
+    log::warn(
+        CHECKPOINT_FAILED,
+        &[("virtual_host", &shard.name), ("why", &error)],
+    );
 }
 
 /// Checkpoints the catalog and the vacant shards, whose virtual hosts were deleted.
 fn checkpoint_vacant_and_catalog(node: &Node) -> Result<(), CheckpointError> {
     let mut deleted = Vec::new();
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
-    for freeze in node.shards.freeze_vacant(node) {
-        node.journal.install_checkpoint(freeze, &[&deleted])?;
+    let vacant: Vec<_> = node
+        .shards
+        .freeze_vacant(node)
+        .into_iter()
+        .map(|freeze| (freeze, deleted.clone()))
+        .collect();
+    for result in node.journal.install_checkpoints(&vacant) {
+        result?;
     }
     if let Some((freeze, payload)) = node.catalog.freeze(&node.journal) {
         node.log.sync_journal(ShardId::CATALOG);
@@ -233,8 +272,13 @@ fn checkpoint_vacant_and_catalog(node: &Node) -> Result<(), CheckpointError> {
     Ok(())
 }
 
-/// Checkpoints one shard. The state is copied under the shard's lock, and written without it.
-fn checkpoint_shard(node: &Node, shard: &ShardDriver) -> Result<(), String> {
+/// Adds a shard's checkpoint to the batch. The state is copied under the shard's lock, and encoded
+/// without it.
+fn add_checkpoint(
+    node: &Node,
+    shard: &Arc<ShardDriver>,
+    batch: &mut CheckpointBatch<Arc<ShardDriver>>,
+) -> Result<(), String> {
     let before_ms = node.clock.uptime_ms();
     let Some((frozen, freeze)) = shard.freeze(node) else {
         return Ok(());
@@ -261,20 +305,26 @@ fn checkpoint_shard(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         ],
     );
 
+    if node.journal.space() == Space::Full && node.journal.committed(shard.id) < index {
+        // The commit may need the space that the earlier checkpoints free.
+        install_batch(node, batch);
+    }
     // A checkpoint must not include facts that are not on disk yet.
     node.log
         .wait_for_commit_blocking(&shard.commit_progress, index)
         .map_err(|error| error.to_string())?;
     // Delivery counts are left out if the checkpoint would not fit. They are the only state that
     // grows without reserving space, and no message is lost without them.
-    if delivery_count_ranges.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
-        delivery_count_ranges.clear();
-    } else {
-        log::warn(DELIVERY_COUNTS_OMITTED, &[("virtual_host", &shard.name)]);
+    let fits = |bytes: usize| node.journal.holds_checkpoint(bytes as u64);
+    if !delivery_count_ranges.is_empty() && !fits(batch.bytes() + payload.len()) {
+        install_batch(node, batch);
+        if !fits(payload.len()) {
+            log::warn(DELIVERY_COUNTS_OMITTED, &[("virtual_host", &shard.name)]);
+            payload = excluding_ranges(&payload, &delivery_count_ranges).concat();
+        }
     }
-    node.journal
-        .install_checkpoint(freeze, &excluding_ranges(&payload, &delivery_count_ranges))
-        .map_err(|error| error.to_string())
+    batch.push(Arc::clone(shard), freeze, payload);
+    Ok(())
 }
 
 /// Returns the parts of `bytes` outside `ranges`, which must be in ascending order.

@@ -4,22 +4,30 @@
 //! A follower's state is behind the engine's lock, which all virtual hosts share. It is therefore
 //! read in short slices of work, and the lock is released between them.
 
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
 use menzil_base::log;
 use menzil_cluster::{Checkpoint, GroupId};
 use menzil_core::{QUEUES_PER_SCAN, Shard};
+use menzil_journal::Space;
 use parking_lot::MutexGuard;
 
 use super::CHECKPOINT_FAILED;
+use super::batch::CheckpointBatch;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
+/// How long checkpoints are collected for one batch. Reloads and snapshots wait for the batch, and
+/// each leader's checkpoint waits for a commit.
+const COLLECTION_TIME_MAX: Duration = Duration::from_millis(250);
+
 pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
-    let groups = cluster.engine().groups();
-    for group in groups {
-        let _storage = cluster.storage_lock.lock();
-        if let Err(error) = checkpoint_replica(node, cluster, group) {
-            log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &error)]);
-        }
+    let mut groups = VecDeque::from(cluster.engine().groups());
+    while !groups.is_empty() {
+        let storage = cluster.storage_lock.lock();
+        checkpoint_batch(node, cluster, &mut groups);
+        MutexGuard::unlock_fair(storage);
     }
     let vacant = cluster.engine().vacant_shards();
     for shard in vacant {
@@ -30,6 +38,30 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
         }
     }
     node.catalog.recompute_size();
+}
+
+/// Removes at least one group from the front of `groups`, and installs the checkpoints of the
+/// removed groups together. The caller holds [`Cluster::storage_lock`].
+fn checkpoint_batch(node: &Node, cluster: &Cluster, groups: &mut VecDeque<GroupId>) {
+    let deadline = Instant::now() + COLLECTION_TIME_MAX;
+    let mut batch = CheckpointBatch::new();
+    while let Some(group) = groups.pop_front() {
+        if let Some(mut checkpoint) = freeze_replica(node, cluster, group)
+            && let Some((freeze, payload)) = checkpoint.take_encoded()
+        {
+            batch.push((group, checkpoint), freeze, payload);
+        }
+        // On a full disk, the next leader's commit may need the space that this batch frees.
+        if batch.is_full() || node.journal.space() == Space::Full || Instant::now() >= deadline {
+            break;
+        }
+    }
+    for ((group, checkpoint), result) in batch.install(node) {
+        match result {
+            Ok(()) => cluster.engine().record_checkpoint(&checkpoint),
+            Err(error) => log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &error)]),
+        }
+    }
 }
 
 /// Estimates the total size of the followers' checkpoints, in bytes.
@@ -63,20 +95,24 @@ pub(crate) fn checkpoint_replica(
     cluster: &Cluster,
     group: GroupId,
 ) -> Result<(), String> {
-    if !cluster.engine().needs_checkpoint(group) {
-        return Ok(());
-    }
-    let checkpoint = freeze_follower(cluster, group).or_else(|| {
-        let (frozen, position) = node.shards.get_by_group(group)?.freeze_leader(node)?;
-        Some(Checkpoint::new(position, frozen))
-    });
-    if let Some(mut checkpoint) = checkpoint {
+    if let Some(mut checkpoint) = freeze_replica(node, cluster, group) {
         checkpoint
             .install(&node.journal)
             .map_err(|error| error.to_string())?;
         cluster.engine().record_checkpoint(&checkpoint);
     }
     Ok(())
+}
+
+/// Copies a replica's state, if it has changed and can have a checkpoint now.
+fn freeze_replica(node: &Node, cluster: &Cluster, group: GroupId) -> Option<Checkpoint> {
+    if !cluster.engine().needs_checkpoint(group) {
+        return None;
+    }
+    freeze_follower(cluster, group).or_else(|| {
+        let (frozen, position) = node.shards.get_by_group(group)?.freeze_leader(node)?;
+        Some(Checkpoint::new(position, frozen))
+    })
 }
 
 /// Copies a follower's state for a checkpoint. Unlike [`menzil_cluster::Engine::freeze`], this
