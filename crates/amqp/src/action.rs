@@ -24,6 +24,19 @@ pub trait Sink {
         self.action(Action::Command(Command::Request { channel, request }));
     }
 
+    /// Whether this publish must stay in the input until [`crate::Inbound::unblock`]. Its body may
+    /// not have arrived yet. Called only after [`crate::Inbound::set_checks_routes`]. A sink that
+    /// only collects actions cannot know the route, so by default the publish waits.
+    #[doc(hidden)]
+    fn must_wait(
+        &mut self,
+        _channel: ChannelKey,
+        _publish: &PublishRef<'_>,
+        _has_body: bool,
+    ) -> bool {
+        true
+    }
+
     /// Equivalent to one [`Request::Ack`] for each delivery tag, in order.
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         for delivery_tag in delivery_tags {

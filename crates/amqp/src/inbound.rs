@@ -68,7 +68,9 @@ pub struct Inbound {
     is_read_paused: bool,
     /// Whether a resource alarm prevents new publishes from starting.
     has_alarm: bool,
-    /// Whether a publish is waiting for the alarm to clear. Input is buffered meanwhile.
+    /// Whether [`Sink::must_wait`] is called before each publish.
+    checks_routes: bool,
+    /// Whether a publish is waiting for an alarm or a backlog. Input is buffered meanwhile.
     is_blocked: bool,
     /// The deadline of the opening or closing handshake, after which the socket is closed.
     phase_deadline_ms: Option<u64>,
@@ -148,6 +150,7 @@ impl Inbound {
             last_received_ms: now_ms,
             is_read_paused: false,
             has_alarm: false,
+            checks_routes: false,
             is_blocked: false,
             is_registered: false,
             is_replayed: false,
@@ -295,7 +298,7 @@ impl Inbound {
     }
 
     /// Handles the frame at the start of the input. Returns the bytes consumed, or 0 if the frame
-    /// is incomplete, or is a publish that an alarm blocks.
+    /// is incomplete, or belongs to a publish that is blocked.
     fn handle_first_frame(
         &mut self,
         input: &[u8],
@@ -307,6 +310,12 @@ impl Inbound {
         }
         match frame::split(input, self.frame_bytes_max) {
             Split::Incomplete(_) => 0,
+            Split::Whole(frame, _)
+                if self.checks_routes && self.must_wait_at_header(frame, out) =>
+            {
+                self.is_blocked = true;
+                0
+            }
             Split::Whole(frame, length) => {
                 if let Err(violation) = self.dispatch_frame(frame, entropy, out) {
                     self.close_with_error(violation, out);
@@ -460,7 +469,13 @@ impl Inbound {
         self.has_alarm = is_active || self.is_blocked;
     }
 
-    /// Whether a publish, and all input after it, is waiting for an alarm to clear.
+    /// Sets whether some backlog is blocked, so that [`Sink::must_wait`] decides on each publish.
+    #[doc(hidden)]
+    pub fn set_checks_routes(&mut self, checks_routes: bool) {
+        self.checks_routes = checks_routes;
+    }
+
+    /// Whether a publish, and all input after it, is waiting for an alarm or a backlog.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }

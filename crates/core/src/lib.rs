@@ -79,6 +79,11 @@ pub use policy::{
 };
 pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
+#[doc(hidden)]
+pub use shard::{
+    BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, PerResource, Pressure,
+    QuotaUsage, Resource, Stage, Weights,
+};
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -113,6 +118,8 @@ pub use deprecated::*;
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
+pub use self::shard::{PendingPublish, PublishBlock};
+#[doc(hidden)]
 pub use self::{
     api::mqtt::{import as mqtt_import, ordered as ordered_rules, viewer},
     api::{DeliveryRun, ReplayRefusal, TargetName, TransferError, import, resume, story},
@@ -122,14 +129,14 @@ pub use self::{
         shared_queue_hint,
     },
     policy::{Inclusion, check_policy_level},
-    queue::{Arrival, OldestArrivals},
+    queue::{Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
     shard::{
-        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffCopy, HandoffDecoder, HandoffExport,
-        HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits,
-        OldestEntriesView, PublishInterceptors, QueueUser, ReceiveLimits, ReplayError,
-        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
-        ShardRules, TemporaryQueue, TransferOutcome, TransferSource, TransferTarget,
-        TransientIdentity, batch_split_fact, is_resume_fact,
+        ActionStep, DryRunTotals, ExcessiveUnacked, FullTargets, Handoff, HandoffCopy,
+        HandoffDecoder, HandoffExport, HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode,
+        ObjectLimit, ObjectLimits, OldestEntriesView, PauseError, PublishInterceptors, QueueUser,
+        ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry, ReplayedMessage,
+        ResumedSessionClient, RetainedLevel, ShardRules, TemporaryQueue, TransferOutcome,
+        TransferSource, TransferTarget, TransientIdentity, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -16,14 +16,17 @@ use std::time::Duration;
 use menzil_core::forwarding::{CAPABILITY, MessageId, RELEASE_TAG};
 use menzil_core::{Publish, Request};
 use menzil_model::Name;
+use menzil_node::client::MessageOrigin;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
+use menzil_node::feature_level;
 
 use crate::cause::{CONSUMER_CANCELLED_TEXT, ErrorCause};
 use crate::leadership::MOVE_POLL_INTERVAL;
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
+pub(crate) use local::FOREIGN_BLOCK_TEXT;
 pub(crate) use tunnel::serve as serve_tunnels;
 
 /// The time limits for connecting and for closing.
@@ -316,6 +319,19 @@ impl BrokerConnection {
                 .map(drop),
             Self::Amqp10(end) => Box::pin(end.attach_sender(address)).await,
         }
+    }
+
+    /// Tells a destination that the link's source is in the same virtual host. The quota then only
+    /// throttles the link, which may be what takes the messages to their consumers.
+    pub(crate) fn set_same_virtual_host(&mut self, node: &Node) -> Result<(), LinkError> {
+        match self {
+            Self::Local(end) => end.origin = MessageOrigin::SameVirtualHost,
+            Self::Tunnel(end) if node.has_feature_level(feature_level::RELEASE_0_4) => {
+                end.set_same_virtual_host()?;
+            }
+            Self::Tunnel(_) | Self::Amqp091(_) | Self::Amqp10(_) => {}
+        }
+        Ok(())
     }
 
     /// How many messages may be published now, or why the broker blocks publishers.

@@ -20,6 +20,12 @@ impl Throttle {
         Self { rate, used_until }
     }
 
+    /// Returns the limit for a link that must keep publishing although it is blocked. It counts
+    /// bytes instead of messages, and allows as many as for a throttled connection.
+    pub(crate) fn for_blocked_bytes() -> Self {
+        Self::new(Some(1_000_000))
+    }
+
     /// Returns when the next message may be sent, or `None` if it may be sent now.
     pub(crate) fn throttled_until(&self) -> Option<Instant> {
         if self.rate.is_some() && self.used_until > Instant::now() {

@@ -22,11 +22,12 @@ use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
+use menzil_node::client::ClientError;
 use menzil_node::driver::shard_driver::LinkAdmission;
 use tokio::time::Instant;
 
 use crate::cause::ErrorCause;
-use crate::end::{BrokerConnection, Event, LinkError};
+use crate::end::{BrokerConnection, Event, FOREIGN_BLOCK_TEXT, LinkError};
 use crate::federation::UpstreamBindings;
 use crate::headers::Headers;
 use crate::pace::Throttle;
@@ -417,11 +418,33 @@ impl Forwarder {
         }
         let end = match &mut self.destination {
             Destination::Connected(end) if self.window.can_send() => end,
+            // Another node or broker reports a block only after the messages were sent.
+            Destination::Connected(end)
+                if self.window.refusal.is_none() && self.window.in_flight() > 0 =>
+            {
+                let reason = end.publish_capacity().err().map(str::to_owned);
+                self.cx.link.status.lock().blocked_reason = reason;
+                return Ok(self.retry_at);
+            }
             _ => return Ok(self.retry_at),
         };
 
-        let capacity = end.publish_capacity();
-        self.cx.link.status.lock().blocked_reason = capacity.err().map(str::to_owned);
+        let mut capacity = end.publish_capacity().map_err(str::to_owned);
+        if let BrokerConnection::Local(local) = &mut *end
+            && local.shard.has_blocks()
+            && let Ok(count) = capacity
+        {
+            let messages = self.window.peek_unsent(count);
+            match local.count_unblocked(&messages).await {
+                Ok(count) if count == messages.len() => {}
+                Err(ClientError::Blocked(reason)) if local.shard.name == self.cx.shard.name => {
+                    capacity = Err(reason.to_string());
+                }
+                Err(ClientError::Blocked(_)) => capacity = Err(FOREIGN_BLOCK_TEXT.to_owned()),
+                unblocked => capacity = Ok(unblocked?),
+            }
+        }
+        self.cx.link.status.lock().blocked_reason = capacity.clone().err();
         let count = match capacity {
             Ok(0) => return Ok(Some(now + CAPACITY_POLL_INTERVAL)),
             Ok(capacity) => capacity.min(self.throttle.batch_max()),

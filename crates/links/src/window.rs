@@ -149,6 +149,16 @@ impl Window {
         self.remove_done_entries();
     }
 
+    /// The next messages to publish, which do not count as sent.
+    pub(crate) fn peek_unsent(&self, count_max: usize) -> Vec<&Publish> {
+        let first = usize::try_from(self.send_position - self.first_position).unwrap_or(usize::MAX);
+        let entries = self.entries.iter().skip(first);
+        entries
+            .filter_map(|entry| entry.message.as_ref())
+            .take(count_max)
+            .collect()
+    }
+
     /// The next messages to publish, which count as sent, and their identifiers.
     pub(crate) fn take_unsent(&mut self, count_max: usize) -> (Vec<&Publish>, Vec<u64>) {
         let mut batch = Vec::new();

@@ -11,6 +11,7 @@
 
 mod audit;
 mod batches;
+mod blocked;
 mod import;
 mod provenance;
 mod replay;
@@ -29,7 +30,7 @@ use crate::storage::commit_log::{CommitQuota, NotLeader};
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
-    ChannelKey, Command, Output, Publish, Refusal, Rejection, Request, credit_bytes,
+    BlockReason, ChannelKey, Command, Output, Publish, Refusal, Rejection, Request, credit_bytes,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use tokio::sync::mpsc;
@@ -41,6 +42,7 @@ use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use crate::inspection::reader::Reader;
 
 pub use audit::Attribution;
+pub use blocked::MessageOrigin;
 pub use import::ImportError;
 pub use replay::{MissedTargets, ReplayKind, ReplayReport, ReplayTask};
 pub use session::Session;
@@ -76,6 +78,8 @@ pub enum ClientError {
     Refused(Violation),
     /// A temporary failure; the request may be retried.
     Unavailable(&'static str),
+    /// The message would reach a blocked backlog; the request may be retried.
+    Blocked(BlockReason),
 }
 
 impl From<NotLeader> for ClientError {
@@ -253,6 +257,7 @@ impl Client {
             .wait_for_quota(&self.shard.commit_progress, &self.commit_quota)
             .await;
         self.wait_for_journal().await?;
+        self.check_unblocked(&publish).await?;
         self.send(Request::Publish(publish)).await?;
         self.publish_count += 1;
         Ok(self.publish_count)

@@ -4,4 +4,4 @@ mod connection;
 mod executor;
 mod framing;
 
-pub(crate) use connection::{Connection, Listener, NEAR_LIMIT_TEXT};
+pub(crate) use connection::{Connection, Listener};

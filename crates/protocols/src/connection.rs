@@ -300,6 +300,10 @@ impl<H: Handler> Task<H> {
                 continue;
             }
             if !awaits_backend(&mut self.handler) && self.handler.resume() {
+                // A closing connection discards its held publish, so it ends as a blocked one.
+                if !self.handler.awaits_close_reply() {
+                    connection.flow.end_retry();
+                }
                 should_yield = true;
                 continue;
             }
@@ -333,12 +337,14 @@ impl<H: Handler> Task<H> {
                     self.handler.state().flush();
                 }
                 Event::Notified => {
+                    connection.flow.allow_retry();
                     self.extend_keep_alive(&mut events);
                     self.on_notification(&mut closing);
                     should_yield = true;
                     has_move_request = connection.has_move_request();
                 }
                 Event::Timer => {
+                    connection.flow.allow_retry();
                     self.extend_keep_alive(&mut events);
                     on_timer(&mut self.handler);
                 }

@@ -176,7 +176,7 @@ const CHURN: &[Family<Node>] = &[
     ("rabbitmq_connections_closed_total", |node| node.metrics.connections_closed.load(Ordering::Relaxed),
         "Authenticated connections closed."),
     ("menzil_connections_ended_blocked_total", |node| node.metrics.closed_while_blocked.load(Ordering::Relaxed),
-        "Connections closed while blocked by an alarm; any unread messages were discarded."),
+        "Connections closed while blocked; any unread messages were discarded."),
 ];
 
 #[rustfmt::skip]

@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 
-use menzil_core::{ChannelKey, Command, Publish, Request};
+use menzil_core::{Body, ChannelKey, Command, Publish, PublishRef, Request};
 use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, Name, Properties, PropertiesError};
 
@@ -241,6 +241,31 @@ impl Inbound {
             frame: method_frame(channel.number(), &reply),
         }));
         Ok(())
+    }
+
+    /// Whether the frame is the content header of a publish that must wait. The header completes
+    /// what routing needs, so the body of such a publish is never assembled. An invalid header does
+    /// not wait for its error.
+    #[cold]
+    pub(super) fn must_wait_at_header(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {
+        if frame.kind == HEADER
+            && let Some(channel) = ChannelId::new(frame.channel)
+            && let Some(ChannelState::Open(open)) = self.channels.get(channel)
+            && let ExpectedFrame::Header(fields) = &open.expected
+            && let Some(header) = ContentHeader::read(frame.payload)
+            && header.body_bytes <= self.config.message_bytes_max
+            && Properties::check(header.properties).is_ok()
+        {
+            let publish = PublishRef {
+                exchange: fields.exchange.as_bytes(),
+                routing_key: fields.routing_key.as_bytes(),
+                mandatory: fields.mandatory,
+                properties: header.properties,
+                body: Body::Whole(&[]),
+            };
+            return out.must_wait(self.channel_key(channel), &publish, header.body_bytes > 0);
+        }
+        false
     }
 
     fn handle_header_frame(

@@ -7,7 +7,7 @@
 //! bodies, only the first is parsed. Consecutive acks are passed as one batch to the *sink*, which
 //! executes the parsed actions.
 
-use menzil_core::{Body, PublishRef};
+use menzil_core::{Body, ChannelKey, PublishRef};
 use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, DeliveryTag, Properties};
 
@@ -17,8 +17,8 @@ use crate::action::Sink;
 use crate::frame::{BODY, FRAME_END, FRAME_HEADER_BYTES, HEADER, METHOD, payload_bytes_max};
 
 impl Inbound {
-    /// Handles a publish or ack at the start of the input. Returns the bytes consumed, 0 if an
-    /// alarm blocks the publish, or `None` if the general path is needed.
+    /// Handles a publish or ack at the start of the input. Returns the bytes consumed, 0 if the
+    /// publish is blocked, or `None` if the general path is needed.
     #[inline]
     pub(super) fn try_fast_path(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         if !matches!(self.phase, Phase::Running) {
@@ -72,6 +72,10 @@ impl Inbound {
             body: Body::Whole(body),
         };
         let key = self.channel_key(channel);
+        if self.checks_routes {
+            let length = input.len() - reader.rest().len();
+            return Some(self.publish_unless_blocked(key, &publish(body), length, out));
+        }
         out.publish(key, &publish(body));
         self.prefetch_periodically(reader, out);
         let length = input.len() - reader.rest().len();
@@ -92,6 +96,23 @@ impl Inbound {
             rest = remainder;
         }
         Some(consumed)
+    }
+
+    /// Returns the bytes consumed: the `length` of the publish, or 0 if it must wait.
+    #[cold]
+    fn publish_unless_blocked(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        length: usize,
+        out: &mut dyn Sink,
+    ) -> usize {
+        if out.must_wait(key, publish, publish.body_bytes() > 0) {
+            self.is_blocked = true;
+            return 0;
+        }
+        out.publish(key, publish);
+        length
     }
 
     /// Whether the channel is open and has no partially received message.

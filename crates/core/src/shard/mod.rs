@@ -76,10 +76,16 @@ pub use clients::lockout::users::QueueUser;
 pub use declare::definitions::{Definition, Definitions};
 pub use declare::effective_settings::{Effective, Setting, SettingOrigin, SettingValue};
 pub use declare::export::Outline;
+pub use deliver::pause::PauseError;
+pub use deliver::unacked_memory::ExcessiveUnacked;
 pub use exchange_store::delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use monitoring::view::{ChannelView, ConsumerView, QueueView};
+pub use monitoring::{
+    BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, PerResource, Pressure,
+    QuotaUsage, Resource, Stage, Weights,
+};
 pub use monitoring::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
@@ -94,6 +100,7 @@ pub use operator::reroute::{
     MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedEntry, ReplayedMessage,
 };
 pub use operator::transfer::{TransferOutcome, TransferSource};
+pub use publish::blocked::{PendingPublish, PublishBlock};
 pub use queues::age::OldestEntriesView;
 pub use replication::handoff::{
     Handoff, HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, TemporaryQueue,

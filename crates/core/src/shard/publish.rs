@@ -10,6 +10,7 @@
 //! `index`; 0 means that it is sent at once.
 
 mod admission;
+pub(crate) mod blocked;
 mod chunks;
 pub(crate) mod deduplicate;
 pub(crate) mod fast_path;
@@ -84,6 +85,13 @@ impl Shard {
         if self.monitoring.must_observe_publishes() {
             self.monitoring
                 .observe_publish(&self.queues, &self.settings, key, publish, &route);
+            if route.retains {
+                self.monitoring.count_retained_growth(
+                    &self.queues,
+                    self.sessions.retained_bytes,
+                    publish.total_bytes(),
+                );
+            }
             // A story is the recorded history of a traced message.
             self.begin_channel_story(key, publish, &mut route);
         }
@@ -406,7 +414,7 @@ impl Shard {
 
         let entries = &admission.entries;
         for entry in entries {
-            self.queues.schedule_queue(entry.queue);
+            self.queues.schedule_queue_of_new_entry(cx.now, entry);
         }
         self.queues.count_delayed_messages(entries);
         let durable = admission.needs_journal_record();

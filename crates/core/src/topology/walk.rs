@@ -129,6 +129,11 @@ impl Targets {
         self.scratch.single.rng = SplitMix::from_seed(seed);
     }
 
+    /// Returns the generator that random exchanges use.
+    pub(crate) fn generator_mut(&mut self) -> &mut SplitMix {
+        &mut self.scratch.single.rng
+    }
+
     /// Returns what the last message's route depended on, besides the topology.
     pub fn route_dependency(&self) -> RouteDependency {
         let scratch = &self.scratch.single;

@@ -10,7 +10,10 @@
 
 mod ages;
 mod articles;
+mod blocked_routes;
+mod blocks;
 mod consumers;
+mod controls;
 mod dead_letters;
 mod deduplication;
 mod delays;

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use menzil_client::raw::Transport;
-use menzil_core::{Body, EndReason, SessionOutput, SessionRequest, TopicPublish, Verdict};
+use menzil_core::{
+    BlockReason, Body, EndReason, SessionOutput, SessionRequest, TopicPublish, Verdict,
+};
 use menzil_mqtt::codec::{
     Ack, Disconnect, Packet, PacketId, Properties, PropertyId, Publish, Qos, ReasonCode,
 };
@@ -28,6 +30,7 @@ use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
 use crate::end::LinkError;
+use crate::pace::Throttle;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, RateSample, State};
 use crate::task::sleep_until_or_forever;
@@ -71,6 +74,8 @@ pub(super) struct Relay<'a, 'b> {
     /// direction does not hold up the acknowledgements of the other.
     waiting_out: RateLimitedQueue<SessionOutput>,
     waiting_in: RateLimitedQueue<Bytes>,
+    /// Limits the incoming messages that are published into a blocked backlog.
+    blocked_throttle: Throttle,
 }
 
 /// When to publish more incoming messages. The default means that no timer is needed.
@@ -78,10 +83,17 @@ pub(super) struct Relay<'a, 'b> {
 struct PublishDelay {
     resume_at: Option<Instant>,
     /// The reason, if this node blocks publishers.
-    blocked_reason: Option<&'static str>,
+    blocked_reason: Option<BlockReason>,
 }
 
 impl PublishDelay {
+    fn blocked(reason: BlockReason) -> Self {
+        Self {
+            resume_at: Some(Instant::now() + BLOCKED_POLL_INTERVAL),
+            blocked_reason: Some(reason),
+        }
+    }
+
     fn until(resume_at: Instant) -> Self {
         Self {
             resume_at: Some(resume_at),
@@ -131,6 +143,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             send_retained_at: Some(Instant::now() + delay),
             waiting_out: RateLimitedQueue::new(bridge.rate_limit),
             waiting_in: RateLimitedQueue::new(bridge.rate_limit),
+            blocked_throttle: Throttle::for_blocked_bytes(),
         }
     }
 
@@ -266,7 +279,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 continue;
             }
 
-            let report_at = self.update_status(&mut sample, delay.blocked_reason);
+            let report_at = self.update_status(&mut sample, delay.blocked_reason.as_deref());
             let times = [report_at, subscribe_at, delay.resume_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
             self.wait_for_progress(wake_at).await?;
@@ -365,10 +378,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     fn publish_waiting(&mut self) -> Result<PublishDelay, LinkError> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
             if let Some(reason) = self.session.blocked_reason() {
-                return Ok(PublishDelay {
-                    blocked_reason: Some(reason),
-                    resume_at: Some(Instant::now() + BLOCKED_POLL_INTERVAL),
-                });
+                return Ok(PublishDelay::blocked(reason.into()));
             }
             if self.session.must_wait_to_publish() {
                 // Continue at once, because `relay` waits for the commit at the start of its loop.
@@ -377,13 +387,15 @@ impl<'a, 'b> Relay<'a, 'b> {
             if let Some(at) = self.waiting_in.throttled_until() {
                 return Ok(PublishDelay::until(at));
             }
-            // Every item here is a message, and so counts against the rate limit.
-            let packet = self.waiting_in.pop(|_| true).unwrap_or_default();
+            let packet = self.waiting_in.oldest().cloned().unwrap_or_default();
             if let Some((Packet::Publish(publish), _)) =
                 decode(&packet, self.limits.version, self.node)?
+                && let Some(reason) = self.on_publish(&publish)?
             {
-                self.on_publish(&publish)?;
+                return Ok(PublishDelay::blocked(reason));
             }
+            // Every item here is a message, and so counts against the rate limit.
+            self.waiting_in.pop(|_| true);
         }
         Ok(PublishDelay::default())
     }
@@ -466,10 +478,11 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    fn on_publish(&mut self, publish: &Publish<'_>) -> Result<(), LinkError> {
+    /// Handles an incoming message, or returns why it must wait for a blocked backlog.
+    fn on_publish(&mut self, publish: &Publish<'_>) -> Result<Option<BlockReason>, LinkError> {
         // The broker sends an unanswered message again on the next connection.
         if self.is_stopping && publish.packet_id.is_some() {
-            return Ok(());
+            return Ok(None);
         }
         if self.unanswered_incoming > u16::MAX.into() || publish.topic.is_aliased() {
             return Err("the broker ignores the limits of the connection".into());
@@ -490,7 +503,9 @@ impl<'a, 'b> Relay<'a, 'b> {
             publish.payload
         };
 
-        self.publish_locally(publish, topic, payload);
+        if let Err(reason) = self.publish_locally(publish, topic, payload) {
+            return Ok(Some(reason));
+        }
 
         match publish.packet_id {
             Some(packet_id) => {
@@ -501,32 +516,45 @@ impl<'a, 'b> Relay<'a, 'b> {
             }
             None => self.link.status.lock().forwarded += 1,
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Publishes an incoming message through the local session, with a large payload in chunks.
-    fn publish_locally(&self, publish: &Publish<'_>, topic: &[u8], payload: &[u8]) {
+    fn publish_locally(
+        &mut self,
+        publish: &Publish<'_>,
+        topic: &[u8],
+        payload: &[u8],
+    ) -> Result<(), BlockReason> {
         let mut properties = Vec::new();
         publish.properties.write_forwarded(&mut properties);
-        let chunks = payload.chunks(self.node.settings.chunk_bytes());
-        let parts: Vec<_> = if chunks.len() > 1 {
-            chunks.map(Bytes::copy_from_slice).collect()
-        } else {
-            Vec::new()
-        };
-        self.session.publish(&TopicPublish {
+        let parts: Vec<_>;
+        let mut message = TopicPublish {
             packet_id: publish.packet_id.map_or(0, PacketId::number),
             qos: publish.qos.number(),
             retain: publish.retain,
             topic,
             properties: &properties,
             expiry: publish.properties.number(PropertyId::MessageExpiryInterval),
-            payload: if parts.is_empty() {
-                Body::Whole(payload)
-            } else {
-                Body::Parts(&parts)
-            },
-        });
+            payload: Body::Whole(payload),
+        };
+        if let Some(reason) = self.session.find_block(&message) {
+            // With a full buffer, the acknowledgements of outgoing messages cannot be read. They may
+            // be needed to end the block, so the bridge is then only throttled.
+            let must_read = !self.waiting_in.has_capacity() && self.outgoing.in_flight() > 0;
+            if !must_read || self.blocked_throttle.throttled_until().is_some() {
+                return Err(reason);
+            }
+            self.blocked_throttle
+                .record_sent(topic.len() + payload.len());
+        }
+        let chunks = payload.chunks(self.node.settings.chunk_bytes());
+        if chunks.len() > 1 {
+            parts = chunks.map(Bytes::copy_from_slice).collect();
+            message.payload = Body::Parts(&parts);
+        }
+        self.session.publish(&message);
+        Ok(())
     }
 
     /// Handles a message or an acknowledgement from the local session.

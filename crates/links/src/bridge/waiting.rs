@@ -45,6 +45,10 @@ impl<T> RateLimitedQueue<T> {
         self.throttle.throttled_until()
     }
 
+    pub(super) fn oldest(&self) -> Option<&T> {
+        self.items.front().map(|(item, _)| item)
+    }
+
     /// Removes the oldest item, which counts against the rate limit if it `is_message`.
     pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;

@@ -5,23 +5,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
-use menzil_core::{Output, Publish, Reply, Request};
+use menzil_core::{Output, Publish, Reply, Request, Shard};
 use menzil_model::{Message, Name};
 use menzil_node::auth::access::{self, Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
-use menzil_node::client::{Client, ClientError};
+use menzil_node::client::{Client, ClientError, MessageOrigin};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
 
 use super::{ConnectContext, Event, LinkError};
 use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
+use crate::pace::Throttle;
+
+/// The status of a link that a backlog of another virtual host blocks. It names nothing, because
+/// the users who see the link may have no access to that virtual host.
+pub(crate) const FOREIGN_BLOCK_TEXT: &str =
+    "a backlog or the max-bytes limit of the destination blocks publishers";
 
 pub(crate) struct LocalConnection {
     pub(super) client: Client,
     node: Arc<Node>,
-    pub(super) shard: Arc<ShardDriver>,
+    pub(crate) shard: Arc<ShardDriver>,
     creator: Option<Name>,
+    /// Where the messages that this end publishes come from.
+    pub(super) origin: MessageOrigin,
+    /// Limits a link that continues although its virtual host has reached its quota.
+    quota_throttle: Throttle,
     /// This field follows `client`, so that a move waits until the client is closed.
     pub(super) admission: LinkAdmission,
 }
@@ -37,6 +47,7 @@ impl From<ClientError> for LinkError {
                 Self::from_reply(Some(code), text)
             }
             ClientError::Unavailable(reason) => reason.into(),
+            ClientError::Blocked(_) => FOREIGN_BLOCK_TEXT.into(),
         }
     }
 }
@@ -59,6 +70,8 @@ impl LocalConnection {
             node,
             shard,
             creator: context.creator.clone(),
+            origin: MessageOrigin::New,
+            quota_throttle: Throttle::for_blocked_bytes(),
             admission,
         })
     }
@@ -102,6 +115,21 @@ impl LocalConnection {
         Ok(())
     }
 
+    /// Returns how many of the messages may be published now, or [`ClientError::Blocked`].
+    pub(crate) async fn count_unblocked(
+        &mut self,
+        messages: &[&Publish],
+    ) -> Result<usize, ClientError> {
+        if self.is_over_quota() && self.quota_throttle.throttled_until().is_some() {
+            return Ok(0);
+        }
+        self.client.count_unblocked(messages, self.origin).await
+    }
+
+    fn is_over_quota(&self) -> bool {
+        self.shard.has_blocks() && self.shard.inspect(Shard::is_blocked_by_quota)
+    }
+
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), LinkError> {
         // Most links restart when their creator's permissions change. A shovel that imports from
         // another broker does not restart, so its permissions are reloaded for each batch.
@@ -129,6 +157,13 @@ impl LocalConnection {
                     .map(Bytes::copy_from_slice)
                     .collect();
             }
+        }
+        if self.origin == MessageOrigin::SameVirtualHost && self.is_over_quota() {
+            let sizes = messages
+                .iter()
+                .map(|message| message.borrowed().total_bytes());
+            self.quota_throttle
+                .record_sent(usize::try_from(sizes.sum::<u64>()).unwrap_or_default());
         }
         Ok(self.client.publish_all(messages).await?)
     }

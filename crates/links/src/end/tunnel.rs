@@ -127,6 +127,11 @@ impl Tunnel {
             .queue_frame(|out| TunnelRequest::Send(request).encode(out))
     }
 
+    pub(super) fn set_same_virtual_host(&mut self) -> Result<(), LinkError> {
+        self.connection
+            .queue_frame(|out| TunnelRequest::SameVirtualHost.encode(out))
+    }
+
     /// Returns how many messages may be published now, or why the leader blocks publishers.
     pub(super) fn publish_capacity(&self) -> Result<usize, &str> {
         let credit = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);

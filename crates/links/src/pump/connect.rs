@@ -19,6 +19,7 @@ use crate::rewrite::Peer;
 use crate::spec::{MessageLimit, Source, Upstream};
 use crate::status::RateSample;
 use crate::task::{Backoff, Context, Side};
+use crate::uri::{Protocol, Uri};
 use crate::window::Window;
 
 /// How often an import that has not started checks whether an alarm has ended.
@@ -140,8 +141,12 @@ pub(super) async fn open_destination(
     } else {
         clock.sleep(pause).await
     };
-    let (mut end, _) = cx.connect(Side::Destination).await?;
+    let (mut end, uri) = cx.connect(Side::Destination).await?;
     handover::check_leadership(&cx)?;
+    let is_same = |source: &Uri| source.protocol == Protocol::Local && source.vhost == uri.vhost;
+    if cx.spec.source_uris.iter().all(is_same) {
+        end.set_same_virtual_host(&cx.connect_context.node)?;
+    }
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {
         streams::ensure_queue(&cx, Side::Destination, &mut end, queue).await?;

@@ -32,6 +32,13 @@ pub trait Sink {
         self.action(Action::Publish(Box::new(OwnedPublish::of(publish))));
     }
 
+    /// Whether this PUBLISH must stay in the input until [`super::Inbound::unblock`]. Its payload
+    /// is left out. Called only after [`super::Inbound::check_routes`].
+    #[doc(hidden)]
+    fn must_wait(&mut self, _publish: &TopicPublish<'_>, _has_payload: bool) -> bool {
+        false
+    }
+
     /// Handles a PUBLISH that is not passed to the core. `answer` is the acknowledgement to send,
     /// if any. Each PUBLISH that does not end the connection is passed either to this method or to
     /// [`Sink::publish`].

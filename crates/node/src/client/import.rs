@@ -19,6 +19,7 @@ impl From<ClientError> for ImportError {
         match failure {
             ClientError::Refused(violation) => Self::Refused(text_of(&violation.detail)),
             ClientError::Unavailable(reason) => Self::Unavailable(reason.to_owned()),
+            ClientError::Blocked(reason) => Self::Unavailable(reason.to_string()),
         }
     }
 }
@@ -54,6 +55,7 @@ impl Client {
         target: ImportTarget,
     ) -> Result<ImportedLine, ImportError> {
         self.wait_until_publishable().await?;
+        self.check_unblocked(publish).await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
         let imported = self.if_permitted(request, |_, batch, flush_list| {

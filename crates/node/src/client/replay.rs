@@ -19,7 +19,7 @@ use menzil_core::{
 use menzil_model::{Message, Name, Sequence};
 
 use super::transfer::WAITS_MAX;
-use super::{Client, ClientError, STOPPING};
+use super::{Client, ClientError, MessageOrigin, STOPPING};
 use crate::auth::access::Identity;
 use crate::inspection::reader::spawn_blocking;
 use crate::inspection::selection::{ScanBatch, SelectedMessage, Selection};
@@ -85,7 +85,7 @@ pub struct ReplayReport {
     /// Whether the replay stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
     /// Why the replay could not continue.
-    pub interruption: Option<&'static str>,
+    pub interruption: Option<Arc<str>>,
     /// Where to continue; `None` at the end of the selection.
     pub next_position: Option<Sequence>,
     /// Ready messages left in the queue.
@@ -168,7 +168,7 @@ impl Client {
                     break;
                 }
                 Err(ClientError::Unavailable(reason)) if report.replayed > 0 => {
-                    report.interruption = Some(reason);
+                    report.interruption = Some(reason.into());
                     break;
                 }
                 run => run?,
@@ -199,13 +199,16 @@ impl Client {
             }
             // A memory alarm does not stop a replay, because consumed messages free memory.
             if self.node.alarms.is_low_on_disk() {
-                report.interruption = Some("low on disk");
+                report.interruption = Some("low on disk".into());
                 return ControlFlow::Break(());
             }
             report.skipped += selected.skipped - skipped_counted;
             skipped_counted = selected.skipped;
             report.next_position = Some(selected.position);
             self.replay_message(task, selected, report).await;
+            if report.interruption.is_some() {
+                return ControlFlow::Break(());
+            }
             if read_at.elapsed() >= RUN_TIME_MAX {
                 // Begin a new run, so that the permissions are checked again.
                 return ControlFlow::Continue(());
@@ -296,6 +299,15 @@ impl Client {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
             ReplayTarget::Exchange => as_publish(&message),
         };
+        if let Request::Publish(publish) = &publish
+            && !self.is_blocked_backlog(task.selection.cursor.queue)
+            && let Err(ClientError::Blocked(reason)) = self
+                .count_unblocked(&[publish], MessageOrigin::SameVirtualHost)
+                .await
+        {
+            report.interruption = Some(reason);
+            return;
+        }
 
         let entry = ReplayedEntry {
             queue: task.selection.cursor.queue,

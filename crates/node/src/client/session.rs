@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish, TopicRights,
-    Verdict,
+    BlockReason, Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish,
+    TopicRights, Verdict,
 };
 use menzil_model::{ConnectionId, Name};
 use tokio::sync::mpsc;
@@ -136,6 +136,9 @@ impl Session {
         {
             return Err(ClientError::Unavailable(reason));
         }
+        if let Some(reason) = self.find_block(publish) {
+            return Err(ClientError::Blocked(reason));
+        }
         self.publish(publish);
         let mut result = None;
         if publish.qos > 0 {
@@ -161,6 +164,16 @@ impl Session {
                 );
             }
         });
+    }
+
+    /// Returns the reason if the publish would reach a blocked backlog.
+    pub fn find_block(&self, publish: &TopicPublish<'_>) -> Option<BlockReason> {
+        if !self.shard.has_blocks() {
+            return None;
+        }
+        let mut batch = self.shard.batch(&self.node);
+        let block = batch.find_publish_block(self.connection, publish.into())?;
+        Some(block.reason)
     }
 
     pub fn publish(&self, publish: &TopicPublish<'_>) {

@@ -255,6 +255,7 @@ impl Client {
         if transfer.is_dry_run || transfer.action.destination().is_none() {
             return Ok(true);
         }
+        self.check_destination_unblocked(transfer)?;
         let blocked = |reason| TransferStop::Failed(ClientError::Unavailable(reason));
         while self.publish_credit().map_err(blocked)? == 0 {
             if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
@@ -262,6 +263,24 @@ impl Client {
             }
         }
         Ok(true)
+    }
+
+    /// Fails if the destination is blocked. A move adds nothing to the virtual host, so it ignores
+    /// the quota.
+    fn check_destination_unblocked(&self, transfer: &Transfer) -> Result<(), TransferStop> {
+        if self.shard.has_blocks()
+            && let Some(destination) = transfer.action.destination()
+            && let Some(block) = self
+                .shard
+                .inspect(|shard| shard.find_queue_block(destination.target.queue))
+        {
+            let is_exempt = matches!(transfer.action, Action::Move(_))
+                && (block.is_quota || self.is_blocked_backlog(transfer.selection.cursor.queue));
+            if !is_exempt {
+                return Err(TransferStop::Failed(ClientError::Blocked(block.reason)));
+            }
+        }
+        Ok(())
     }
 
     /// Gives the consumers of a busy destination time to acknowledge. Returns whether to try again.

@@ -1,7 +1,7 @@
 //! Memory and disk alarms, and the flow control of publishers (ADR 0022).
 //!
 //! ```text
-//! normal ──▶ near a limit: publishers to growing queues are throttled ──▶ alarm: publishers block
+//! normal ──▶ growing backlogs are throttled ──▶ the causes are blocked ──▶ alarm: all are blocked
 //! ```
 //! The node throttles or blocks a publisher by not reading its socket. Invariant: a blocked
 //! connection stays blocked until every alarm has cleared.
@@ -10,14 +10,19 @@
 //! or *tick*, deducts a fixed amount, and the connection is not read while its charge exceeds that
 //! amount.
 
+mod held;
 mod trim;
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use menzil_base::config::Settings;
 use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
+use menzil_cluster::NodeId;
+use menzil_core::{Pressure, Stage};
 use parking_lot::Mutex;
 
 use crate::storage::commit_log::CommitQuota;
@@ -100,11 +105,22 @@ pub struct Alarms {
     /// One bit for each raised alarm.
     pub(crate) raised: AtomicU8,
     pub(crate) is_near_limit: AtomicBool,
+    pub(crate) is_memory_near_limit: AtomicBool,
+    /// Whether consumers that hold many unacknowledged deliveries get no more.
+    pub(crate) suspends_consumers: AtomicBool,
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
+    /// The input of all connections that a backlog blocks.
+    held_bytes: AtomicU64,
     /// The configured limits. The lock is held for a whole check, so that an older reading never
     /// overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
+    /// Whether any shard throttles publishers, which a quota or another node can cause too.
+    pub(crate) is_throttling: AtomicBool,
+    /// How close this node is to its alarms.
+    pub(crate) pressure: Mutex<Pressure>,
+    /// The stage of each other node whose disk is near its limit, and when it was reported.
+    pub(crate) replica_disks: Arc<Mutex<BTreeMap<NodeId, (Stage, Instant)>>>,
     pub(crate) usage: Mutex<ResourceUsage>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub log_limiter: RateLimiter,
@@ -115,8 +131,14 @@ impl Alarms {
         Self {
             raised: AtomicU8::new(0),
             is_near_limit: AtomicBool::new(false),
+            is_memory_near_limit: AtomicBool::new(false),
+            suspends_consumers: AtomicBool::new(false),
             has_throttled: AtomicBool::new(false),
+            held_bytes: AtomicU64::new(0),
             watermarks: Mutex::new(Watermarks::new(settings)),
+            is_throttling: AtomicBool::new(false),
+            pressure: Mutex::default(),
+            replica_disks: Arc::default(),
             usage: Mutex::default(),
             log_limiter: RateLimiter::default(),
         }
@@ -156,6 +178,11 @@ impl Alarms {
     /// Whether memory use or free disk space is near its watermark.
     pub fn is_near_limit(&self) -> bool {
         self.is_near_limit.load(Ordering::Relaxed)
+    }
+
+    /// Whether memory use is near its watermark, or above it.
+    pub fn is_memory_near_limit(&self) -> bool {
+        self.is_memory_near_limit.load(Ordering::Relaxed)
     }
 
     /// The most recent reading of memory and disk space.
@@ -225,6 +252,9 @@ impl Alarms {
 
     /// The state of a connection in RabbitMQ's words.
     pub fn connection_state(&self, flow: &FlowControl) -> &'static str {
+        if flow.is_held() {
+            return "blocked";
+        }
         match self.reason() {
             Some(_) if flow.is_blocked.load(Ordering::Relaxed) => "blocked",
             Some(_) => "blocking",
@@ -241,7 +271,12 @@ pub struct FlowControl {
     pub is_publisher: AtomicBool,
     /// Whether the connection is in the list of publishers that wait for the journal to catch up.
     pub(crate) is_paused: AtomicBool,
+    /// Whether an alarm blocks the connection.
     pub is_blocked: AtomicBool,
+    /// Whether a backlog blocks the connection; see the module `held`.
+    hold_state: AtomicU8,
+    /// The connection's part of `Alarms::held_bytes`.
+    held_bytes: AtomicU32,
     /// The bytes that were charged to the connection and have not been deducted yet.
     charged_bytes: AtomicU64,
     /// The connection's uncommitted bytes, which the commit log limits for fairness.

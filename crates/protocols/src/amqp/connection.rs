@@ -15,8 +15,8 @@ use menzil_amqp::{
 };
 use menzil_base::entropy::entropy;
 use menzil_base::log;
-use menzil_core::Command;
 use menzil_core::resume::Relay;
+use menzil_core::{BlockReason, Command};
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::cluster::moves::ExportedConnection;
@@ -55,6 +55,8 @@ pub(crate) struct Connection {
     is_closing: bool,
     /// Whether the client was sent `connection.blocked`, and no `connection.unblocked` since.
     has_sent_blocked: bool,
+    /// Why the last publish that had to wait for a backlog was blocked.
+    block_reason: Option<BlockReason>,
 }
 
 impl Handler for Connection {
@@ -85,8 +87,11 @@ impl Handler for Connection {
 
     fn receive(&mut self, bytes: &mut [u8]) {
         self.decode(bytes);
-        self.state
-            .track_incomplete_bytes(self.inbound.assembling_bytes());
+        let mut incomplete_bytes = self.inbound.assembling_bytes();
+        if self.state.connection.flow.awaits_retry() {
+            incomplete_bytes += self.inbound.kept_bytes() as u64;
+        }
+        self.state.track_incomplete_bytes(incomplete_bytes);
     }
 
     fn resume(&mut self) -> bool {
@@ -144,11 +149,11 @@ impl Handler for Connection {
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
-            Some(CloseCause::NearConnectionLimit) => {
-                // The node is near its connection limit, so the connection ends without waiting for
+            Some(CloseCause::Limit(text)) => {
+                // Other clients need the resources, so the connection ends without waiting for
                 // `connection.close-ok`.
-                self.force_close(NEAR_LIMIT_TEXT);
-                self.state.end_reason = Some(forced_end(NEAR_LIMIT_TEXT));
+                self.force_close(text);
+                self.state.end_reason = Some(forced_end(text));
             }
             None => {
                 self.notify_blocked();
@@ -283,6 +288,7 @@ impl Connection {
             rejoin_state: None,
             is_closing: false,
             has_sent_blocked: false,
+            block_reason: None,
         }
     }
 
@@ -297,6 +303,9 @@ impl Connection {
         let now_ms = self.state.now_ms();
         self.inbound
             .set_alarm(self.state.node.alarms.has_capacity_alarm());
+        let shard = self.state.connection.shard();
+        self.inbound
+            .set_checks_routes(shard.is_some_and(|shard| shard.has_blocks()));
         if self.actions.is_empty() {
             self.in_batch(|inbound, executor| {
                 inbound.receive(now_ms, bytes, &mut entropy, executor);
@@ -308,8 +317,8 @@ impl Connection {
             self.execute_actions();
         }
         if self.inbound.is_blocked() && self.actions.is_empty() {
-            // The session has stopped at a publish because of an alarm. Register the connection as
-            // a blocked publisher.
+            // The session has stopped at a publish. Register the connection as a publisher, which
+            // an alarm blocks.
             self.state
                 .node
                 .alarms
@@ -361,6 +370,9 @@ impl Connection {
         }
         if let Some(reason) = outcome.end {
             self.state.end_reason = Some(ConnectionEnd::Closed(reason));
+        }
+        if outcome.block_reason.is_some() {
+            self.block_reason = outcome.block_reason;
         }
         self.actions.extend(outcome.deferred);
         if let Some(violation) = outcome.violation {
@@ -421,18 +433,18 @@ impl Connection {
 
     /// Sends `connection.blocked` or `connection.unblocked` when the state has changed.
     fn notify_blocked(&mut self) {
-        let blocked = self
-            .state
-            .node
-            .alarms
-            .blocked_reason(&self.state.connection.flow);
+        let flow = &self.state.connection.flow;
+        let blocked = match self.state.node.alarms.blocked_reason(flow) {
+            None if flow.is_held() => self.block_reason.as_deref(),
+            alarm => alarm,
+        };
         if blocked.is_some() == self.has_sent_blocked {
             return;
         }
         self.has_sent_blocked = blocked.is_some();
         let outgoing = match blocked {
             Some(reason) => Outgoing::Blocked {
-                reason: Name::from(reason),
+                reason: Name::truncated_from(reason.as_bytes()),
             },
             None => Outgoing::Unblocked,
         };
@@ -526,10 +538,6 @@ fn describe_header(header: [u8; 8]) -> String {
         _ => format!("the client sent {}, not AMQP 0-9-1", header.escape_ascii()),
     }
 }
-
-/// The reply text for a publisher that is closed to keep connections free for consumers.
-pub(crate) const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
-     again later";
 
 #[cfg(test)]
 mod tests {

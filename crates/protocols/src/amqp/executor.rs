@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 
 use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink, Violation};
 use menzil_base::Secret;
-use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
+use menzil_core::{
+    BlockReason, ChannelKey, Command, PendingPublish, PublishRef, Refusal, Request, Shard, Subject,
+};
 use menzil_model::{DeliveryTag, Name};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::connections::slot::ConnectionSlot;
@@ -43,6 +45,8 @@ pub(crate) struct Outcome {
     pub(crate) end: Option<CloseReason>,
     /// A violation that closes the connection.
     pub(crate) violation: Option<Violation>,
+    /// Why the session has stopped at a publish, if a backlog is the cause.
+    pub(crate) block_reason: Option<BlockReason>,
 }
 
 /// A decision that the session waits for.
@@ -250,6 +254,35 @@ impl Sink for Executor<'_> {
             batch.publish(channel, publish, flush_list);
             batch.pause_reading(connection);
         }
+    }
+
+    fn must_wait(&mut self, channel: ChannelKey, publish: &PublishRef<'_>, has_body: bool) -> bool {
+        // Deferred actions may change the route, so they are executed first.
+        if self.is_deferring {
+            return true;
+        }
+        let Some(reason) = self
+            .batch
+            .find_block(PendingPublish::Exchange { publish, has_body })
+        else {
+            return false;
+        };
+        if let Some(cache) = &mut self.permission_cache
+            && let Some(batch) = &self.batch.locked
+        {
+            let mut is_permitted = |subject: Subject<'_>| cache.check(subject) == Some(true);
+            if batch
+                .shard()
+                .permit_publish(channel, publish, &mut is_permitted)
+                .is_err()
+            {
+                // A denied publish continues to its refusal.
+                return cache.needs_lookup();
+            }
+        }
+        self.batch.connection.flow.hold();
+        self.outcome.block_reason = Some(reason);
+        true
     }
 
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {

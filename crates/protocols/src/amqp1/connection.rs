@@ -13,7 +13,6 @@ use menzil_model::Name;
 
 use super::executor::{DeferredOperation, Executor, StopReason};
 use super::opening::{self, AuthRequest};
-use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
     self, CloseCause, ConnectionEnd, ConnectionState, FrameHandler, FrameTracker, FramedState,
     Handler as _, LazyBatch, Logger, Revocation, ServerClose, WaitReason, isolation,
@@ -45,7 +44,7 @@ pub(super) enum Stage {
 #[derive(Default)]
 pub(super) struct ExecutorState {
     pub(super) scratch: Scratch,
-    /// The requests that wait for a backend to decide on a permission. No frame is read meanwhile,
+    /// The requests that wait for a permission or for a blocked backlog. No frame is read meanwhile,
     /// so they all belong to one frame.
     pub(super) deferred: Vec<DeferredOperation>,
     /// The number of bytes that the client has published since a resource alarm closed its session
@@ -151,8 +150,8 @@ impl FrameHandler for Connection {
         self.update_endpoint_alarm();
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
-            Some(CloseCause::NearConnectionLimit) => {
-                self.fail(condition::RESOURCE_LIMIT_EXCEEDED, NEAR_LIMIT_TEXT);
+            Some(CloseCause::Limit(text)) => {
+                self.fail(condition::RESOURCE_LIMIT_EXCEEDED, text);
             }
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             None => return false,

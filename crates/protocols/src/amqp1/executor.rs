@@ -31,7 +31,8 @@ pub(super) struct Executor<'a> {
     denials: Vec<Refusal>,
 }
 
-/// A request or a transfer that is executed again once its permission is known.
+/// A request or a transfer that is executed again once its permission is known, or its backlog is
+/// no longer blocked.
 pub(super) enum DeferredOperation {
     Request(ChannelKey, Request),
     Transfer {
@@ -64,7 +65,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Unlocks the shard. Returns the bytes of incomplete messages.
+    /// Unlocks the shard. Returns the bytes of incomplete and deferred messages.
     pub(super) fn finish(mut self) -> u64 {
         let connection = self.batch.connection;
         let incomplete_bytes = self.with_endpoint(|endpoint| Some(endpoint.assembling_bytes()));
@@ -72,7 +73,11 @@ impl<'a> Executor<'a> {
         for refusal in &self.denials {
             log_denial(connection, refusal);
         }
-        incomplete_bytes.unwrap_or_default()
+        let deferred_bytes = self.state.deferred.iter().map(|deferred| match deferred {
+            DeferredOperation::Request(..) => 0,
+            DeferredOperation::Transfer { publish, .. } => publish.borrowed().total_bytes(),
+        });
+        incomplete_bytes.unwrap_or_default() + deferred_bytes.sum::<u64>()
     }
 
     /// Advances `input` past the frames that it executes. The shard is locked throughout, so that
@@ -80,13 +85,22 @@ impl<'a> Executor<'a> {
     pub(super) fn run(&mut self, input: &mut &[u8]) -> Result<(), StopReason> {
         self.batch.lock();
         if !self.state.deferred.is_empty() && !self.awaits_backend() {
-            self.retry_deferred()?;
+            let retried = self.retry_deferred();
+            // Links that have ended are detached even while a transfer stays blocked.
+            if !self.has_held_transfer() {
+                retried?;
+            }
         }
         let mut scratch = std::mem::take(&mut self.state.scratch);
         let result = self.execute_frames(input, &mut scratch);
         scratch.trim();
         self.state.scratch = scratch;
         result
+    }
+
+    /// Whether a deferred transfer waits for a blocked backlog.
+    fn has_held_transfer(&self) -> bool {
+        !self.state.deferred.is_empty() && self.batch.connection.flow.awaits_retry()
     }
 
     /// Whether the authorization backend has yet to answer a permission check.
@@ -199,6 +213,8 @@ impl<'a> Executor<'a> {
         }
         if self.state.deferred.is_empty() {
             Ok(())
+        } else if self.has_held_transfer() {
+            Err(StopReason::Wait(WaitReason::FlowControl))
         } else {
             Err(StopReason::Wait(WaitReason::Permissions))
         }
@@ -240,13 +256,11 @@ impl<'a> Executor<'a> {
     }
 
     /// Publishes a transferred message if it is permitted, or defers it if its permission is not
-    /// known yet.
+    /// known yet or its backlog is blocked.
     #[inline]
     fn execute_transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), StopReason> {
         let Transfer {
-            channel,
-            delivery,
-            publish,
+            channel, publish, ..
         } = transfer;
         if let Some(cache) = &mut self.permission_cache
             && !cache.allows_any_routing_key(publish.exchange)
@@ -258,14 +272,14 @@ impl<'a> Executor<'a> {
                 PermissionResult::Permitted => {}
                 PermissionResult::Denied => return Ok(()),
                 PermissionResult::Pending => {
-                    self.state.deferred.push(DeferredOperation::Transfer {
-                        channel: *channel,
-                        delivery: *delivery,
-                        publish: publish.to_owned(),
-                    });
+                    self.defer_transfer(transfer);
                     return Err(StopReason::Wait(WaitReason::Permissions));
                 }
             }
+        }
+        if self.batch.hold_if_blocked(publish) {
+            self.defer_transfer(transfer);
+            return Err(StopReason::Wait(WaitReason::FlowControl));
         }
 
         let node = self.batch.node;
@@ -282,6 +296,15 @@ impl<'a> Executor<'a> {
             }
         }
         Ok(())
+    }
+
+    #[cold]
+    fn defer_transfer(&mut self, transfer: &Transfer<'_>) {
+        self.state.deferred.push(DeferredOperation::Transfer {
+            channel: transfer.channel,
+            delivery: transfer.delivery,
+            publish: transfer.publish.to_owned(),
+        });
     }
 
     /// Checks the permissions for a request, or for a publish if `request` is `None`. If one is

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
+use menzil_core::{BlockReason, ChannelKey, PendingPublish, Refusal, Request, Shard, Subject};
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
@@ -27,6 +27,9 @@ pub(crate) struct LazyBatch<'a> {
     flush_list: &'a mut FlushList,
     /// Whether [`Self::send`] has queued output for this connection.
     has_output: bool,
+    /// Whether the shard had a blocked backlog when the batch began. A block that begins during the
+    /// batch applies from the next read.
+    pub(crate) has_blocks: bool,
 }
 
 /// The result of a permission check.
@@ -51,6 +54,7 @@ impl<'a> LazyBatch<'a> {
             locked: None,
             flush_list,
             has_output: false,
+            has_blocks: connection.shard().is_some_and(|shard| shard.has_blocks()),
         }
     }
 
@@ -153,6 +157,26 @@ impl<'a> LazyBatch<'a> {
                 PermissionResult::Denied
             }
         }
+    }
+
+    /// Returns the reason if the publish must wait for a blocked backlog. A connection that also
+    /// consumes never waits; the shard has it throttled instead.
+    #[cold]
+    pub(crate) fn find_block(&mut self, pending: PendingPublish<'_>) -> Option<BlockReason> {
+        let connection = self.connection.id;
+        let (batch, _) = self.lock()?;
+        let block = batch.find_publish_block(connection, pending)?;
+        (!batch.shard().receives_messages(connection)).then_some(block.reason)
+    }
+
+    /// Blocks the connection if this permitted publish must wait, and returns whether it must.
+    #[inline]
+    pub(crate) fn hold_if_blocked<'p>(&mut self, pending: impl Into<PendingPublish<'p>>) -> bool {
+        let is_blocked = self.has_blocks && self.find_block(pending.into()).is_some();
+        if is_blocked {
+            self.connection.flow.hold();
+        }
+        is_blocked
     }
 
     /// Tells the shard that the user was refused outside it, for example by a channel limit. This

@@ -1,4 +1,4 @@
-//! The state of a publisher's connection while a memory or disk alarm blocks it.
+//! The state of a publisher's connection while an alarm or a backlog blocks it.
 //!
 //! Blocked publishers must not use up the connections that consumers need to end the alarm. A
 //! socket that is not read does not report its close, and heartbeats are suspended meanwhile, so it
@@ -18,13 +18,14 @@ use menzil_node::driver::connection::ConnectionHandle;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
 
-/// Whether an alarm blocks a connection. Times are milliseconds on the node's clock.
+/// Whether a connection is blocked. Times are milliseconds on the node's clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BlockedState {
-    /// No alarm blocks the connection.
+    /// Nothing blocks the connection.
     Unblocked,
-    /// The client connected during the current alarm, and is not blocked yet.
-    ConnectedDuringAlarm,
+    /// The client is not blocked yet. It is in its handshake, or has connected during the current
+    /// alarm or block of a backlog.
+    New,
     /// The connection is blocked. Its socket is next checked for a close at `check_at_ms`.
     Blocked { check_at_ms: u64 },
     /// The peer has disconnected. Its unread input is kept until `until_ms`, in case the alarm
@@ -35,24 +36,15 @@ pub(super) enum BlockedState {
 /// Why a blocked connection must end.
 pub(crate) enum CloseCause {
     PeerGone,
-    /// The client connected during the alarm, and the remaining connections are reserved for
-    /// consumers.
-    NearConnectionLimit,
+    /// The connection takes a slot or memory that other clients need. The text is for its client.
+    Limit(&'static str),
 }
 
 impl BlockedState {
-    pub(super) fn new(node: &Node) -> Self {
-        if node.alarms.has_capacity_alarm() {
-            Self::ConnectedDuringAlarm
-        } else {
-            Self::Unblocked
-        }
-    }
-
     /// When [`BlockedState::check`] is next due.
     pub(super) fn deadline(self) -> Option<u64> {
         match self {
-            Self::Unblocked | Self::ConnectedDuringAlarm => None,
+            Self::Unblocked | Self::New => None,
             Self::Blocked { check_at_ms: at_ms } | Self::PeerGone { until_ms: at_ms } => {
                 Some(at_ms)
             }
@@ -67,13 +59,15 @@ impl BlockedState {
         connection: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
-        if !node.alarms.has_capacity_alarm() {
-            self.unblock(connection);
-            return None;
-        }
-        if node.alarms.blocked_reason(&connection.flow).is_none() {
-            if *self != Self::ConnectedDuringAlarm {
-                self.unblock(connection);
+        let flow = &connection.flow;
+        let has_alarm = node.alarms.has_capacity_alarm();
+        let is_blocked =
+            flow.is_held() || (has_alarm && node.alarms.blocked_reason(flow).is_some());
+        if !is_blocked {
+            let stays_new = *self == Self::New
+                && (has_alarm || connection.shard().is_none_or(|shard| shard.has_blocks()));
+            if !stays_new {
+                self.unblock(node, connection);
             }
             return None;
         }
@@ -83,17 +77,21 @@ impl BlockedState {
             return None;
         }
 
+        if flow.is_held() && !reserve_held_input(node, connection) {
+            return Some(close_for_limit(node, connection, NO_MEMORY_TEXT));
+        }
+
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
         *self = match *self {
-            Self::ConnectedDuringAlarm if is_node_near_limit(node) || is_near_limit() => {
-                if let Some(shard) = connection.shard() {
-                    // Tell the shard that the broker causes this close, so that no delivery counts
-                    // as failed.
-                    shard.batch(node).interrupt(connection.id);
-                }
-                return Some(CloseCause::NearConnectionLimit);
+            Self::New if is_node_near_limit(node) || is_near_limit() => {
+                let text = if flow.is_held() {
+                    BACKLOG_NEAR_LIMIT_TEXT
+                } else {
+                    ALARM_NEAR_LIMIT_TEXT
+                };
+                return Some(close_for_limit(node, connection, text));
             }
-            Self::Unblocked | Self::ConnectedDuringAlarm => {
+            Self::Unblocked | Self::New => {
                 // This fails if the peer is gone, which the next check detects.
                 let _ = enable_keepalive(connection);
                 Self::Blocked { check_at_ms }
@@ -108,13 +106,37 @@ impl BlockedState {
     }
 
     /// Marks the connection as unblocked, and turns TCP keep-alive off if it was blocked.
-    pub(super) fn unblock(&mut self, connection: &ConnectionHandle) {
+    pub(super) fn unblock(&mut self, node: &Node, connection: &ConnectionHandle) {
         let was_blocked = matches!(self, Self::Blocked { .. } | Self::PeerGone { .. });
         *self = Self::Unblocked;
-        if was_blocked && let Some(socket) = connection.socket() {
+        if !was_blocked {
+            return;
+        }
+        node.alarms.release_held_bytes(&connection.flow);
+        if let Some(socket) = connection.socket() {
             let _ = sockopt::set_socket_keepalive(socket, false);
         }
     }
+}
+
+/// Tells the shard that the broker causes a close, so that no delivery counts as failed.
+fn close_for_limit(node: &Node, connection: &ConnectionHandle, text: &'static str) -> CloseCause {
+    if let Some(shard) = connection.shard() {
+        shard.batch(node).interrupt(connection.id);
+    }
+    CloseCause::Limit(text)
+}
+
+/// Whether the node can keep the unexecuted input and the open transactions of a connection for as
+/// long as a backlog blocks it.
+fn reserve_held_input(node: &Node, connection: &ConnectionHandle) -> bool {
+    let mut bytes = connection.assembling_bytes.load(Ordering::Relaxed);
+    if let Some(shard) = connection.shard() {
+        bytes += shard.inspect(|shard| shard.transaction_bytes(connection.id));
+    }
+    let assembling_bytes_max = node.settings.assembling_bytes_per_node.0;
+    node.alarms
+        .reserve_held_bytes(&connection.flow, bytes, assembling_bytes_max)
 }
 
 /// Whether the node's remaining connections are reserved for consumers.
@@ -127,16 +149,22 @@ fn is_node_near_limit(node: &Node) -> bool {
 
 /// Counts and logs a connection that ended while blocked, because messages may have been lost.
 pub(super) fn report_closed_while_blocked(node: &Node, connection: &ConnectionHandle) {
-    if !connection.flow.is_blocked.load(Ordering::Relaxed) {
+    let cause = if connection.flow.is_blocked.load(Ordering::Relaxed) {
+        "an alarm"
+    } else if connection.flow.is_held() {
+        "a backlog"
+    } else {
         return;
-    }
+    };
     node.metrics
         .closed_while_blocked
         .fetch_add(1, Ordering::Relaxed);
     if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
-            "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
-             may be lost",
+            &format!(
+                "a publisher's connection ended while {cause} blocked it; its unconfirmed messages \
+                 may be lost"
+            ),
             &connection.log_fields(&[]),
         );
     }
@@ -169,6 +197,14 @@ pub(crate) fn enable_keepalive(connection: &ConnectionHandle) -> rustix::io::Res
     sockopt::set_socket_keepalive(socket, true)
 }
 
+const ALARM_NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are \
+    reserved for consumers; try again later";
+const BACKLOG_NEAR_LIMIT_TEXT: &str = "a backlog blocks this publisher and the remaining \
+    connections are reserved for other clients; try again later";
+const NO_MEMORY_TEXT: &str = "a backlog blocks this publisher and there is not enough memory to \
+    keep its unconfirmed messages; try again later";
+
+/// How often a blocked socket is checked for a close, and a held publish is tried again.
 const CHECK_INTERVAL_MS: u64 = 1000;
 /// The idle time before the first probe, and the time between probes. A dead peer is detected after
 /// two minutes, as it is with heartbeats at the default interval.

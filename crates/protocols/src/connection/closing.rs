@@ -136,6 +136,7 @@ impl OrderlyClose {
         }
         let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
             || connection.has_move_request()
+            || connection.flow.is_held()
             || state.node.alarms.blocked_reason(&connection.flow).is_some();
         cannot_execute || self.input.has_timed_out(state) || self.is_input_executed(handler)
     }

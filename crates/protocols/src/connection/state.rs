@@ -85,7 +85,7 @@ impl<R> ConnectionState<R> {
             connection,
             reader,
             flush_list: FlushList::new(),
-            blocked: BlockedState::new(node),
+            blocked: BlockedState::New,
             slot: None,
             end_reason: None,
         }
@@ -145,7 +145,7 @@ impl<R> ConnectionState<R> {
     ) -> Poll<Result<&'b mut [u8], String>> {
         // Reads are small during an alarm, because input behind a blocked publish stays in memory,
         // where no consumer can free it.
-        let bytes_max = if self.node.alarms.is_past_watermark() {
+        let bytes_max = if self.node.alarms.is_past_watermark() || self.is_starting_during_block() {
             ALARM_READ_BYTES
         } else {
             READ_BYTES
@@ -171,6 +171,14 @@ impl<R> ConnectionState<R> {
             .fetch_add(count as u64, Ordering::Relaxed);
         self.connection.reads.fetch_add(1, Ordering::Relaxed);
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
+    }
+
+    /// Whether these are the first reads of a client that has connected while a backlog is blocked.
+    /// It may be one of very many that each publish into that backlog.
+    fn is_starting_during_block(&self) -> bool {
+        self.blocked == BlockedState::New
+            && self.connection.shard().is_some()
+            && self.connection.bytes_in.load(Ordering::Relaxed) < READ_BYTES as u64
     }
 
     /// Reads until `input` has `count` bytes. Returns early if the peer is gone, the deadline has
@@ -212,7 +220,7 @@ impl<R> ConnectionState<R> {
         None
     }
 
-    /// Tracks whether an alarm blocks the connection, and returns why it must end, if it must.
+    /// Tracks whether the connection is blocked, and returns why it must end, if it must.
     /// `is_near_limit` checks a connection limit of the protocol's own.
     pub(crate) fn check_alarms(
         &mut self,
@@ -229,7 +237,7 @@ impl<R> ConnectionState<R> {
 
     /// Stops tracking the connection as blocked by an alarm, even if the alarm is still active.
     pub(crate) fn unblock(&mut self) {
-        self.blocked.unblock(&self.connection);
+        self.blocked.unblock(&self.node, &self.connection);
     }
 
     /// Whether more input may be processed. This is false while flow control or an alarm holds it
@@ -244,6 +252,7 @@ impl<R> ConnectionState<R> {
             return true;
         }
         self.node.alarms.blocked_reason(&connection.flow).is_none()
+            && !connection.flow.awaits_retry()
             && !connection.flow.is_throttled()
             && !self.node.pause_if_journal_behind(connection)
             && !connection
@@ -290,6 +299,7 @@ impl<R> ConnectionState<R> {
     /// Frees the connection's slot and its share of the memory for incomplete messages.
     pub(crate) fn release_limits(&mut self) {
         self.slot = None;
+        self.node.alarms.release_held_bytes(&self.connection.flow);
         self.track_incomplete_bytes(0);
     }
 
@@ -403,6 +413,7 @@ impl<R> Drop for ConnectionState<R> {
             // is reset explicitly.
             substream.reset();
         }
+        node.alarms.release_held_bytes(&connection.flow);
         blocked::report_closed_while_blocked(node, connection);
         node.remove_connection(connection);
         connection.send_detach_reply();

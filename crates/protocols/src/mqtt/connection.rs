@@ -464,13 +464,14 @@ impl Connection {
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
         match cause {
-            Some(CloseCause::NearConnectionLimit) => self.disconnect(ReasonCode::ServerBusy),
+            Some(CloseCause::Limit(_)) => self.disconnect(ReasonCode::ServerBusy),
             Some(CloseCause::PeerGone) => self.scan_for_disconnect(),
             // The output can never drain, so the input would otherwise stay paused forever.
             None if has_write_failed && state.is_outbox_full() => self.scan_for_disconnect(),
             None if self.inbound.is_blocked() && state.can_process_input() => {
                 self.inbound.expand().unblock();
                 self.decode_buffered();
+                self.state.connection.flow.end_retry();
             }
             None => return false,
         }
@@ -502,9 +503,12 @@ impl Connection {
         let node = &self.state.node;
         let connection = &self.state.connection;
         let batch = LazyBatch::new(node, connection, &mut self.state.flush_list);
-        let mut executor = Executor::new(batch, &mut self.access);
         let inbound = self.inbound.expand();
         inbound.set_alarm(node.alarms.is_past_watermark());
+        if batch.has_blocks {
+            inbound.check_routes();
+        }
+        let mut executor = Executor::new(batch, &mut self.access);
         if !isolation::run_catching_panic(connection, || work(inbound, &mut executor)) {
             // `Inbound` cannot be trusted after a panic, so its last request is discarded and the
             // session is detached directly.

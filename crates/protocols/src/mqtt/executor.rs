@@ -7,7 +7,9 @@
 
 use std::sync::Arc;
 
-use menzil_core::{Command, ReceiveLimits, Right, SessionRequest, TopicPublish, TopicRights};
+use menzil_core::{
+    Command, PendingPublish, ReceiveLimits, Right, SessionRequest, TopicPublish, TopicRights,
+};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 use menzil_node::driver::connection::Resumption;
@@ -182,6 +184,17 @@ impl Sink for Executor<'_> {
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.publish_topic(connection.id, publish, flush_list);
         }
+    }
+
+    fn must_wait(&mut self, publish: &TopicPublish<'_>, has_body: bool) -> bool {
+        // An unknown permission is looked up first. A denied publish continues to its refusal.
+        if !self.can_answer(Right::Write, publish.topic) {
+            return true;
+        }
+        self.access.may_publish(publish.topic)
+            && self
+                .batch
+                .hold_if_blocked(PendingPublish::Topic { publish, has_body })
     }
 
     /// Handles a publish that the session has dropped. It still counts as progress of a resumable

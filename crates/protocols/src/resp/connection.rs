@@ -149,10 +149,10 @@ impl Handler for Connection {
     fn handle_alarms(&mut self) -> bool {
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
-            Some(CloseCause::NearConnectionLimit) => {
-                self.end(log::info, "blocked by an alarm near a connection limit");
+            Some(CloseCause::Limit(text)) => {
+                self.end(log::info, text);
             }
-            Some(CloseCause::PeerGone) => self.state.abort("closed by the peer during an alarm"),
+            Some(CloseCause::PeerGone) => self.state.abort("closed by the peer while blocked"),
             None => return false,
         }
         true

@@ -149,7 +149,7 @@ impl<'a> Executor<'a> {
             Command::Publish(channel, payload) => {
                 let topic = names::channel_topic(&self.client.service.config, channel)?;
                 self.check_publish(&topic, payload)?;
-                self.check_alarms()?;
+                self.check_unblocked(&topic, payload)?;
                 self.publish(&topic, payload);
             }
             Command::CountSubscribers(channels) => self.count_subscribers(channels)?,
@@ -280,31 +280,23 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Marks the connection as a publisher, and makes the command wait if a resource alarm blocks
-    /// it.
-    fn check_alarms(&self) -> Result<(), Stop> {
+    /// Marks the connection as a publisher, and makes the command wait if a resource alarm or a
+    /// backlog blocks it.
+    fn check_unblocked(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
         let node = self.batch.node;
         let connection = self.batch.connection;
         node.alarms.on_publish(&connection.flow);
         let is_marked_blocked = connection.flow.is_blocked.load(Ordering::Relaxed);
-        if is_marked_blocked && node.alarms.blocked_reason(&connection.flow).is_some() {
+        let has_alarm = is_marked_blocked && node.alarms.blocked_reason(&connection.flow).is_some();
+        if has_alarm || self.batch.hold_if_blocked(&to_publish(topic, payload)) {
             return Err(Stop::Wait(WaitReason::FlowControl));
         }
         Ok(())
     }
 
-    /// Publishes with QoS 1, so that the client gets its reply only after the message is committed.
     fn publish(&mut self, topic: &[u8], payload: &[u8]) {
         let connection = self.batch.connection;
-        let publish = TopicPublish {
-            packet_id: PACKET_ID,
-            qos: 1,
-            retain: false,
-            topic,
-            properties: &[],
-            expiry: None,
-            payload: Body::Whole(payload),
-        };
+        let publish = to_publish(topic, payload);
         if let Some((batch, flush_list)) = self.batch.lock_without_yield() {
             batch.publish_and_count_subscribers(connection, &publish, flush_list);
         }
@@ -481,6 +473,19 @@ impl<'a> Executor<'a> {
         self.batch
             .with_outbound(|outbound| outbound.resp().map(work))
             .unwrap_or_default()
+    }
+}
+
+/// A publish has QoS 1, so that the client gets its reply only after the message is committed.
+fn to_publish<'a>(topic: &'a [u8], payload: &'a [u8]) -> TopicPublish<'a> {
+    TopicPublish {
+        packet_id: PACKET_ID,
+        qos: 1,
+        retain: false,
+        topic,
+        properties: &[],
+        expiry: None,
+        payload: Body::Whole(payload),
     }
 }
 

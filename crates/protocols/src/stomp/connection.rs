@@ -18,7 +18,6 @@ use menzil_stomp::{Connect, Fault, Framing, Outbound, Session, StopReason};
 
 use super::Service;
 use super::executor::{Executor, amqp_fault};
-use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
     self, CloseCause, ConnectionEnd, ConnectionState, FrameHandler, FrameTracker, FramedState,
     Handler as _, LazyBatch, Logger, Revocation, ServerClose, WaitReason, end_review, isolation,
@@ -155,7 +154,7 @@ impl FrameHandler for Connection {
     fn handle_alarms(&mut self) -> bool {
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
-            Some(CloseCause::NearConnectionLimit) => self.force_close(NEAR_LIMIT_TEXT),
+            Some(CloseCause::Limit(text)) => self.force_close(text),
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             None => return false,
         }

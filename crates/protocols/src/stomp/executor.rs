@@ -128,13 +128,16 @@ impl Broker for Executor<'_> {
             .permission_cache
             .as_mut()
             .is_none_or(|cache| cache.allows_any_routing_key(publish.exchange));
-        if is_known_to_be_permitted {
-            return Ok(());
+        if !is_known_to_be_permitted {
+            let channel = self.channel;
+            self.check_permissions(None, |shard, is_permitted| {
+                shard.permit_publish(channel, publish, is_permitted)
+            })?;
         }
-        let channel = self.channel;
-        self.check_permissions(None, |shard, is_permitted| {
-            shard.permit_publish(channel, publish, is_permitted)
-        })
+        if self.batch.hold_if_blocked(publish) {
+            return Err(StopReason::Blocked);
+        }
+        Ok(())
     }
 
     fn is_forbidden(&mut self, request: &Request) -> bool {

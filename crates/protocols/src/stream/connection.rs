@@ -147,13 +147,10 @@ impl FrameHandler for Connection {
     fn handle_alarms(&mut self) -> bool {
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
-            Some(CloseCause::NearConnectionLimit) => {
-                self.force_close(
-                    CloseNotice::None,
-                    "blocked by an alarm near a connection limit",
-                );
+            Some(CloseCause::Limit(text)) => {
+                self.force_close(CloseNotice::None, text);
             }
-            Some(CloseCause::PeerGone) => self.state.abort("closed by the peer during an alarm"),
+            Some(CloseCause::PeerGone) => self.state.abort("closed by the peer while blocked"),
             None => return false,
         }
         true

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use menzil_base::log;
-use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish};
+use menzil_core::{PendingPublish, StreamAction, StreamError, StreamOutcome, StreamPublish};
 use menzil_model::text_of;
 use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::shard_driver::{Batch, FlushList};
@@ -201,8 +201,8 @@ impl<'a> Executor<'a> {
         unsent_bytes.is_some_and(|bytes| bytes as u64 > self.batch.node.outbox_bytes_max())
     }
 
-    /// Adds the messages of a `Publish` frame to `pending`, unless a resource alarm blocks
-    /// publishers.
+    /// Adds the messages of a `Publish` frame to `pending`, unless a resource alarm or the
+    /// stream's backlog blocks the publisher.
     fn add_publishes<'i>(
         &mut self,
         publishes: &Publishes<'i>,
@@ -212,6 +212,12 @@ impl<'a> Executor<'a> {
         let flow = &self.batch.connection.flow;
         alarms.on_publish(flow);
         if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
+            return Err(StopReason::Wait(WaitReason::FlowControl));
+        }
+        if self
+            .batch
+            .hold_if_blocked(PendingPublish::Stream(publishes.publisher))
+        {
             return Err(StopReason::Wait(WaitReason::FlowControl));
         }
         if pending.publisher != publishes.publisher {

@@ -304,7 +304,7 @@ fn build_result(
 /// Fails if the replay was interrupted. This must be an error, because clients of earlier releases
 /// treat every successful response as a complete replay.
 fn check_not_interrupted(outcome: &ReplayReport) -> Result<(), ApiError> {
-    let Some(cause) = outcome.interruption else {
+    let Some(cause) = &outcome.interruption else {
         return Ok(());
     };
     let missed = match outcome.missed.messages {

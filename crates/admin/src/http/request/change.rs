@@ -137,6 +137,7 @@ impl From<ClientError> for ApiError {
         let violation = match failure {
             ClientError::Refused(violation) => violation,
             ClientError::Unavailable(reason) => return Self::unavailable(reason),
+            ClientError::Blocked(reason) => return Self::unavailable(reason),
         };
         let reason = text_of(&violation.detail);
         if violation.code == Code::NotFound {

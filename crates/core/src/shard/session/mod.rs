@@ -6,6 +6,7 @@
 mod admission;
 mod apply;
 mod assign;
+mod blocked;
 mod bridge;
 pub(crate) mod deleted_users;
 mod deliver;
@@ -50,7 +51,7 @@ use crate::mqtt::{
     DeliveryFlags, InFlightMessage, RetainedTopics, Session, SessionRequest, SessionTarget,
     SharedSubscriptions, SubscriptionTree, Translation, split_shared_filter,
 };
-use crate::queue::Queue;
+use crate::queue::{Queue, StoredQueue};
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
@@ -295,8 +296,19 @@ impl Queues {
 
     /// Whether changes to the session are written to the journal.
     fn is_session_durable(&self, session_ref: QueueRef) -> bool {
-        let queue = self.by_id.get_by_ref(session_ref);
-        queue.is_some_and(|queue| queue.definition.durable)
+        match self.by_id.get_stored(session_ref.slot, session_ref.id) {
+            Some(StoredQueue::Queue(queue)) => queue.definition.durable,
+            Some(StoredQueue::Offline(session)) => session.durable,
+            None => false,
+        }
+    }
+
+    /// Like [`Queues::session`], but returns `None` for an offline session that is dormant.
+    fn session_unless_offline_dormant(&self, session_ref: QueueRef) -> Option<&Session> {
+        match self.by_id.get_stored(session_ref.slot, session_ref.id)? {
+            StoredQueue::Queue(queue) => queue.role.session(),
+            StoredQueue::Offline(_) => None,
+        }
     }
 }
 

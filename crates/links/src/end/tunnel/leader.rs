@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::Publish;
+use menzil_node::client::{ClientError, MessageOrigin};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::feature_level;
@@ -17,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::pipe::FramedStream;
 use super::wire::{TunnelRequest, TunnelResponse};
 use super::{SERVICE, declared_queue};
-use crate::end::local::LocalConnection;
+use crate::end::local::{FOREIGN_BLOCK_TEXT, LocalConnection};
 use crate::end::{ConnectContext, Event, LinkError, OPEN_TIMEOUT};
 
 /// How often a waiting batch checks whether flow control lets it be published.
@@ -144,6 +145,9 @@ impl ServedEnd<'_> {
                         &result.map_or_else(TunnelResponse::Failed, done),
                     );
                 }
+                Some(TunnelRequest::SameVirtualHost) => {
+                    self.end.origin = MessageOrigin::SameVirtualHost;
+                }
                 Some(TunnelRequest::ReopenChannel) => {
                     self.end.reopen_channel().await?;
                     queue_response(self.connection, &DONE);
@@ -172,12 +176,21 @@ impl ServedEnd<'_> {
         Ok(())
     }
 
-    /// Publishes the batch if there is enough credit. Returns false if the batch must still wait.
+    /// Publishes the batch if there is enough credit, up to its first blocked message. Returns false
+    /// if messages must still wait.
     async fn try_publish_batch(&mut self) -> Result<bool, LinkError> {
         if self.batch.is_empty() {
             return Ok(true);
         }
-        let credit = self.end.client.publish_credit();
+        let mut credit = self.end.client.publish_credit();
+        let mut count = self.batch.len();
+        if credit.is_ok() && self.end.shard.has_blocks() {
+            let messages: Vec<_> = self.batch.iter().collect();
+            match self.end.count_unblocked(&messages).await {
+                Err(ClientError::Blocked(_)) => credit = Err(FOREIGN_BLOCK_TEXT),
+                unblocked => count = unblocked?,
+            }
+        }
         if self.blocked_reason != credit.err() {
             self.blocked_reason = credit.err();
             queue_response(
@@ -185,11 +198,14 @@ impl ServedEnd<'_> {
                 &TunnelResponse::Blocked(credit.err().map(str::to_owned)),
             );
         }
-        if credit.unwrap_or(0) < self.batch.len() as u64 {
+        if count == 0 || credit.unwrap_or(0) < count as u64 {
             return Ok(false);
         }
-        self.end.publish(std::mem::take(&mut self.batch)).await?;
-        Ok(true)
+        let rest = self.batch.split_off(count);
+        self.end
+            .publish(std::mem::replace(&mut self.batch, rest))
+            .await?;
+        Ok(self.batch.is_empty())
     }
 }
 

@@ -35,6 +35,8 @@ pub(super) enum TunnelRequest {
     Send(Request),
     Publish(Publish),
     Close,
+    /// The link's source is in the virtual host of this destination. It needs release 0.4.
+    SameVirtualHost,
 }
 
 /// A reply or a notification from the leader to the link.
@@ -78,6 +80,7 @@ impl TunnelRequest {
                 put_message(message, out);
             }
             Self::Close => out.put_u8(CLOSE),
+            Self::SameVirtualHost => out.put_u8(SAME_VIRTUAL_HOST),
         }
         Ok(())
     }
@@ -103,6 +106,7 @@ impl TunnelRequest {
             IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
             PUBLISH => Self::Publish(read_message(reader)?),
             CLOSE => Self::Close,
+            SAME_VIRTUAL_HOST => Self::SameVirtualHost,
             _ => return None,
         })
     }
@@ -267,6 +271,7 @@ const SEND: u8 = 4;
 const IDENTIFY: u8 = 5;
 const PUBLISH: u8 = 6;
 const CLOSE: u8 = 7;
+const SAME_VIRTUAL_HOST: u8 = 8;
 
 // The first byte of each kind of response.
 const DONE: u8 = 1;

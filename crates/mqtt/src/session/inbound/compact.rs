@@ -157,7 +157,10 @@ impl Idle {
 
         let is_reading = !inbound.is_read_paused
             && inbound.precheck != Precheck::Waiting
-            && matches!(inbound.alarm, AlarmState::Clear | AlarmState::Raised);
+            && matches!(
+                inbound.alarm,
+                AlarmState::Clear | AlarmState::CheckingRoutes | AlarmState::Raised
+            );
         let has_other_state = inbound.authentication.is_some()
             || inbound.throttle.is_some()
             || inbound.aliases.len() > 0

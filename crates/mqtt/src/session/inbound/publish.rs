@@ -74,6 +74,41 @@ impl Inbound {
         Ok(())
     }
 
+    /// Whether the input starts with a PUBLISH that must wait. Only its header is needed, so the
+    /// payload of such a publish is never assembled. An invalid packet does not wait for its error.
+    pub(super) fn must_wait_for_backlog(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
+        let Ok(Decoded::Packet(start, _)) = decode_publish_start(input, self.version, &self.rules)
+        else {
+            return false;
+        };
+        let publish = &start.publish;
+        if self.check_publish(publish, start.payload_bytes).is_err() {
+            return false;
+        }
+        let topic = self
+            .aliases
+            .resolve(publish, self.config.topic_alias_max)
+            .and_then(|topic| mount::prefix_topic(&self.config, topic));
+        let Ok(topic) = topic else {
+            return false;
+        };
+        self.forwarded_properties.clear();
+        publish
+            .properties
+            .write_forwarded(&mut self.forwarded_properties);
+        let message = TopicPublish {
+            packet_id: publish.packet_id.map_or(0, PacketId::number),
+            qos: publish.qos.number(),
+            retain: publish.retain,
+            topic: &topic,
+            properties: &self.forwarded_properties,
+            expiry: message_expiry(publish),
+            payload: Body::Whole(&[]),
+        };
+        !is_reserved(self.config.dollar_topics, &topic)
+            && out.must_wait(&message, start.payload_bytes > 0)
+    }
+
     /// Checks the rules that depend on neither connection state nor permissions.
     #[inline]
     fn check_publish(&self, publish: &Publish<'_>, payload_bytes: usize) -> Result<(), Fault> {
@@ -240,8 +275,12 @@ fn message_expiry(publish: &Publish<'_>) -> Option<u32> {
 /// with `$` are refused, except for the state topic of a mosquitto bridge.
 #[inline]
 pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink) -> bool {
-    let is_reserved = !dollar_topics && topic.first() == Some(&b'$') && !is_bridge_state(topic);
-    !is_reserved && out.may_publish(topic)
+    !is_reserved(dollar_topics, topic) && out.may_publish(topic)
+}
+
+#[inline]
+fn is_reserved(dollar_topics: bool, topic: &[u8]) -> bool {
+    !dollar_topics && topic.first() == Some(&b'$') && !is_bridge_state(topic)
 }
 
 /// Whether the payload is what the payload format indicator says (§3.3.2.3.2).

@@ -14,6 +14,8 @@ use crate::session::fault::Fault;
 pub(super) enum AlarmState {
     /// Publishes are processed.
     Clear,
+    /// Some backlog is blocked, so [`Sink::must_wait`] decides on each publish.
+    CheckingRoutes,
     /// An alarm is active, so the next publish will block.
     Raised,
     /// A publish is blocked, and all input from it onwards is buffered.
@@ -26,7 +28,7 @@ impl Inbound {
     /// Sets whether a resource alarm blocks publishes. A publish that is already blocked resumes
     /// only after [`Inbound::unblock`].
     pub fn set_alarm(&mut self, is_active: bool) {
-        if let AlarmState::Clear | AlarmState::Raised = self.alarm {
+        if let AlarmState::Clear | AlarmState::CheckingRoutes | AlarmState::Raised = self.alarm {
             self.alarm = if is_active {
                 AlarmState::Raised
             } else {
@@ -35,7 +37,15 @@ impl Inbound {
         }
     }
 
-    /// Whether a publish is waiting for an alarm to clear. The driver must not read meanwhile.
+    /// Lets [`Sink::must_wait`] decide on each publish, until the next [`Inbound::set_alarm`].
+    #[doc(hidden)]
+    pub fn check_routes(&mut self) {
+        if self.alarm == AlarmState::Clear {
+            self.alarm = AlarmState::CheckingRoutes;
+        }
+    }
+
+    /// Whether a publish is waiting for an alarm or a backlog. The driver must not read meanwhile.
     pub fn is_blocked(&self) -> bool {
         self.alarm == AlarmState::Blocked
     }
@@ -89,6 +99,9 @@ impl Inbound {
         input: &[u8],
         out: &mut dyn Sink,
     ) -> Result<usize, Fault> {
+        if self.alarm == AlarmState::CheckingRoutes && self.must_wait_for_backlog(input, out) {
+            self.alarm = AlarmState::Blocked;
+        }
         let bytes_to_skip = match (self.alarm, fixed_header(input)) {
             (AlarmState::Blocked, _) => return Ok(0),
             (AlarmState::Raised, _) if self.is_blockable_publish(input) => {

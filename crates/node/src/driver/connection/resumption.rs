@@ -217,8 +217,7 @@ impl ConnectionHandle {
     /// reported.
     pub fn mark_moved(&self) {
         *self.info.lock() = None;
-        self.flow.is_publisher.store(false, Ordering::Relaxed);
-        self.flow.is_blocked.store(false, Ordering::Relaxed);
+        self.flow.reset();
     }
 
     /// Waits until the removal of a closed connection's record is committed, which may happen even

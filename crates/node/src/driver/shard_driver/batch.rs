@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 
 use menzil_cluster::Barrier;
 use menzil_core::{
-    ChannelKey, Command, Definition, PublishRef, Refusal, ReplayError, Shard, TopicPublish,
+    ChannelKey, Command, Definition, PendingPublish, PublishBlock, PublishRef, Refusal,
+    ReplayError, Shard, TopicPublish,
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Name, Sequence};
@@ -102,6 +103,15 @@ impl Batch<'_> {
         drop(effects);
         let sizes = &mut self.state.meters.amqp_sizes;
         sizes.observe(&BYTES, publish.body_bytes(), 1);
+    }
+
+    /// Returns the block that a publish would meet; see [`Shard::find_publish_block`].
+    pub fn find_publish_block(
+        &mut self,
+        connection: ConnectionId,
+        pending: PendingPublish<'_>,
+    ) -> Option<PublishBlock> {
+        self.state.shard.find_publish_block(connection, pending)
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.

@@ -56,6 +56,7 @@ impl Connection {
             rejoin_state,
             is_closing: false,
             has_sent_blocked: session.is_blocked(),
+            block_reason: None,
         });
         Ok(())
     }

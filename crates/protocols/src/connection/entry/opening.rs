@@ -132,8 +132,7 @@ impl<R> ConnectionState<R> {
         let registration = cluster.relays.register(moved.client.number, &shard.name);
         // The leader lists and counts the connection from now on.
         *connection.info.lock() = None;
-        connection.flow.is_publisher.store(false, Ordering::Relaxed);
-        connection.flow.is_blocked.store(false, Ordering::Relaxed);
+        connection.flow.reset();
         self.release_limits();
         self.tunnel = Some(Box::new(EntryTunnel::Resumable(Box::new(PendingTunnel {
             registration,

@@ -99,7 +99,7 @@ impl Executor<'_> {
         }
         for (topic, payload) in publishes {
             self.check_publish(topic, payload)?;
-            self.check_alarms()?;
+            self.check_unblocked(topic, payload)?;
         }
         Ok(())
     }

@@ -264,6 +264,9 @@ fn explain_stop(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, Str
         TransferStop::Failed(ClientError::Unavailable(reason)) => {
             (StopCause::Unavailable, reason.to_owned())
         }
+        TransferStop::Failed(ClientError::Blocked(reason)) => {
+            (StopCause::Unavailable, reason.to_string())
+        }
         TransferStop::Failed(refused @ ClientError::Refused(_)) => (
             StopCause::Denied,
             ApiError::from(refused).reason().to_owned(),

@@ -1,0 +1,127 @@
+//! Which publishes would reach a blocked backlog.
+
+use menzil_core::{Body, Pressure, PublishRef, Stage, TopicPublish};
+use menzil_model::{ConnectionId, Properties, Table};
+
+use crate::delays::{delay, delayed};
+use crate::sessions::{Clients, clean, lasting};
+use crate::support::{Seen, World};
+
+const FLOOD_COUNT: usize = 20;
+
+/// Calls `publish` with large bodies while the disk is nearly full, until a backlog is blocked.
+fn flood(world: &mut World, publish: impl Fn(&mut World, &str) -> Vec<Seen>) {
+    world.checks_each = false;
+    world.shard.set_pressure(Pressure {
+        disk: Stage::Blocking {
+            headroom_bytes: 8 << 20,
+        },
+        memory: Stage::Normal,
+    });
+    for _ in 0..FLOOD_COUNT {
+        publish(world, &"x".repeat(64 << 10));
+    }
+    assert!(world.shard.has_blocks());
+}
+
+fn is_blocked(world: &mut World, exchange: &str, routing_key: &str, headers: &Table) -> bool {
+    let properties = Properties {
+        delivery_mode: Some(2),
+        headers: Some(headers.as_bytes()),
+        ..Properties::default()
+    };
+    let mut encoded = Vec::new();
+    properties.write(&mut encoded);
+    let publish = PublishRef {
+        exchange: exchange.as_bytes(),
+        routing_key: routing_key.as_bytes(),
+        mandatory: false,
+        properties: &encoded,
+        body: Body::Whole(b"x"),
+    };
+    let block = world
+        .shard
+        .find_publish_block(ConnectionId(1), (&publish).into());
+    block.is_some()
+}
+
+/// Binds the blocked queue `full` and the queue `free` to the exchange `x`.
+fn world_with_exchange(kind: &str) -> World {
+    let mut world = World::new();
+    world.declare_exchange("x", kind, Table::empty());
+    for queue in ["full", "free"] {
+        world.declare(queue);
+        world.bind(queue, "x", "both");
+    }
+    flood(&mut world, |world, body| world.publish("", "full", body));
+    world
+}
+
+#[test]
+fn only_a_route_that_includes_the_backlog_is_blocked() {
+    let mut world = world_with_exchange("direct");
+    world.bind("free", "x", "one");
+    assert!(is_blocked(&mut world, "x", "both", &Table::empty()));
+    assert!(is_blocked(&mut world, "", "full", &Table::empty()));
+    for (exchange, routing_key) in [("x", "one"), ("x", "none"), ("missing", "full")] {
+        assert!(!is_blocked(
+            &mut world,
+            exchange,
+            routing_key,
+            &Table::empty()
+        ));
+    }
+    assert_eq!(world.shard.counters().published, FLOOD_COUNT as u64);
+}
+
+#[test]
+fn a_random_exchange_makes_the_choice_that_was_checked() {
+    let mut world = world_with_exchange("x-random");
+    let mut published = 0;
+    for _ in 0..100 {
+        if !is_blocked(&mut world, "x", "", &Table::empty()) {
+            world.publish("x", "", "body");
+            published += 1;
+        }
+    }
+    assert!(published > 20);
+    assert_eq!(world.drain("free").len(), published);
+}
+
+#[test]
+fn a_blocked_delay_store_stops_only_delayed_messages() {
+    let mut world = World::new();
+    delayed(&mut world, "direct");
+    flood(&mut world, |world, body| {
+        world.publish_delayed("x", "k", &delay(1000), body, false)
+    });
+    assert!(is_blocked(&mut world, "x", "k", &delay(1000)));
+    assert!(!is_blocked(&mut world, "x", "k", &delay(0)));
+}
+
+#[test]
+fn an_offline_session_stops_only_the_messages_that_it_would_keep() {
+    let mut clients = Clients::new();
+    clients.connect(2, lasting());
+    clients.subscribe(2, "a", 1);
+    clients.leave(2, false);
+    clients.connect(3, clean());
+    let world = &mut clients.world;
+    flood(world, |world, body| world.publish("amq.topic", "a", body));
+    for (topic, qos, expected) in [("a", 1, true), ("a", 0, false), ("b", 1, false)] {
+        let publish = TopicPublish {
+            packet_id: 1,
+            qos,
+            retain: false,
+            topic: topic.as_bytes(),
+            properties: &[],
+            expiry: None,
+            payload: Body::Whole(b"x"),
+        };
+        let block = world
+            .shard
+            .find_publish_block(ConnectionId(3), (&publish).into());
+        assert_eq!(block.is_some(), expected, "{topic} with QoS {qos}");
+    }
+    assert!(is_blocked(world, "amq.topic", "a", &Table::empty()));
+}

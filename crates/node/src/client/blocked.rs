@@ -1,0 +1,68 @@
+//! Keeps an in-process client from adding to a blocked backlog (ADR 0022).
+
+use menzil_core::{BlockReason, Publish, Request};
+use menzil_model::QueueId;
+
+use super::{Client, ClientError};
+
+/// Where a client's messages come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum MessageOrigin {
+    /// The messages are new to the virtual host.
+    New,
+    /// The messages leave another queue of the virtual host, so its quota does not stop them.
+    SameVirtualHost,
+}
+
+impl Client {
+    /// Returns how many of the messages come before the first that is blocked. Fails if the very
+    /// first is blocked; a user who may not publish it gets that refusal instead.
+    pub async fn count_unblocked(
+        &mut self,
+        messages: &[&Publish],
+        origin: MessageOrigin,
+    ) -> Result<usize, ClientError> {
+        match (self.first_blocked(messages, origin), messages.first()) {
+            (Some((0, reason)), Some(&first)) => {
+                self.check_permission(Request::Publish(first.clone()))
+                    .await?;
+                Err(ClientError::Blocked(reason))
+            }
+            (Some((count, _)), _) => Ok(count),
+            (None, _) => Ok(messages.len()),
+        }
+    }
+
+    /// Fails if a new message would reach a blocked backlog.
+    pub(super) async fn check_unblocked(&mut self, publish: &Publish) -> Result<(), ClientError> {
+        self.count_unblocked(&[publish], MessageOrigin::New)
+            .await
+            .map(drop)
+    }
+
+    /// Whether the queue itself is blocked. An operator may move its messages anywhere, even to a
+    /// queue that is blocked because it feeds this one with dead letters.
+    pub(super) fn is_blocked_backlog(&self, queue: QueueId) -> bool {
+        self.shard.has_blocks()
+            && self
+                .shard
+                .inspect(|shard| shard.find_queue_block(queue))
+                .is_some_and(|block| !block.is_quota)
+    }
+
+    fn first_blocked(
+        &self,
+        messages: &[&Publish],
+        origin: MessageOrigin,
+    ) -> Option<(usize, BlockReason)> {
+        if !self.shard.has_blocks() {
+            return None;
+        }
+        let mut batch = self.shard.batch(&self.node);
+        messages.iter().enumerate().find_map(|(index, message)| {
+            let publish = message.borrowed();
+            let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
+            (origin == MessageOrigin::New || !block.is_quota).then_some((index, block.reason))
+        })
+    }
+}

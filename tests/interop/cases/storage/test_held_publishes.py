@@ -1,0 +1,279 @@
+"""A publish into a blocked backlog is stopped before it is stored, and continues in order and once.
+
+The quota causes the blocks here, because it does not depend on the free space of the machine.
+"""
+
+import pytest
+from mqtt_node import node, puback  # noqa: F401
+from test_blocked_publishers import CLOSE, SERVER_BUSY, metric
+from tls_fixtures import ANY_PORT, pki  # noqa: F401
+
+import rawamqp
+import rawamqp1
+import rawmqtt
+import rawstream
+from management import path
+from support import redis_bus, stomp_clients
+from support.amqp1 import session_on
+from support.cluster_traffic import add_vhost, move
+from support.failover import PERSISTENT, WAIT, Scene, await_confirms, configured_cluster, confirmed, delivered, ready
+from support.http_backend import backend  # noqa: F401
+from support.links import ALL, Site, numbers
+from support.message_imports import line
+from support.polling import until
+
+QUOTA = "vhost-limits/%2F/max-bytes"
+NOTIFIED = {"capabilities": {"connection.blocked": True}}
+NOT_AUTHORIZED = 0x87
+LARGE = bytes(3 << 20)
+
+
+def http_publish(api, key, payload="x"):
+    message = {"routing_key": key, "payload": payload, "payload_encoding": "string", "properties": PERSISTENT}
+    return api.request("POST", "exchanges/%2F/amq.default/publish", message)
+
+
+def block(api):
+    """Exceeds the quota with the queue `full`. The queue `q` gets the topic `t`."""
+    for queue in "full", "q":
+        api.put(f"queues/%2F/{queue}", {"durable": True})
+    api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "t"})
+    until(lambda: http_publish(api, "full", "x" * 20_000).status == 200)
+    api.put(QUOTA, {"value": 10_000})
+    until(lambda: b"max-bytes" in http_publish(api, "full").body)
+
+
+def wait_until_blocked(api, count):
+    until(lambda: [one["state"] for one in api.get("connections")].count("blocked") == count)
+
+
+def amqp(broker, mode="confirm.select", **options):
+    conn = broker.amqp(**NOTIFIED, **options)
+    conn.call(conn.channel(1), mode)
+    return conn
+
+
+def expect_blocked(conn):
+    """On a busy machine, a stalled disk may block the connection first."""
+    reason = conn.expect(0, "connection.blocked").reason
+    assert "max-bytes" in reason or "does not answer" in reason
+
+
+def blocked_publisher(broker, **options):
+    conn = amqp(broker, **options)
+    conn.publish(1, "", "q", b"waited")
+    expect_blocked(conn)
+    return conn
+
+
+def test_every_protocol_waits_and_continues_in_order(node):
+    broker = node(resp=ANY_PORT, stomp=ANY_PORT)
+    api, site = broker.api(), Site(broker)
+    block(api)
+    conn, transaction, mqtt = amqp(broker), amqp(broker, "tx.select"), broker.mqtt()
+    sender = session_on(broker).sender("/queues/q")
+    stomp, redis = stomp_clients.raw(broker).connect(), redis_bus.connect(broker)
+    stream = rawstream.Client.open(broker.place("stream"))
+    stream.create("s")
+    stream.declare_publisher("s")
+    for number, body in enumerate(numbers(0, 3), 1):
+        conn.publish(1, "", "q", b"a" + body)
+        transaction.publish(1, "", "q", b"b" + body)
+        mqtt.publish("t", b"c" + body, 1, wait=False)
+        last_transfer = sender.send(rawamqp1.message(b"d" + body))
+        stomp.send("SEND", b"e" + body, destination="/amq/queue/q")
+        redis.sock.sendall(b"PUBLISH t f%s\r\n" % body)
+        stream.send_entries({number: rawstream.entry(body)})
+    transaction.send(1, "tx.commit")
+    wait_until_blocked(api, 7)
+    expect_blocked(conn)
+    # The publishes are tried again after a second, which the clients must not notice.
+    assert conn.drain(1.2) == []
+    assert (site.length("q"), site.length("s")) == (0, 0)
+
+    api.delete("queues/%2F/full/contents")
+    conn.expect(0, "connection.unblocked")
+    await_confirms(conn, 3)
+    transaction.expect(1, "tx.commit-ok")
+    assert sender.outcome(last_transfer) == rawamqp1.ACCEPTED
+    by_protocol = sorted(site.bodies("q", 18), key=lambda body: body[0])
+    assert by_protocol == [bytes([letter]) + body for letter in b"abcdef" for body in numbers(0, 3)]
+    wait_until_blocked(api, 0)
+    assert [body for _, body in stream.read_all("s")] == numbers(0, 3) and site.length("q") == 0
+
+
+def test_large_messages_wait_in_their_sockets_or_are_limited(node):
+    broker = node(stomp=ANY_PORT, **dict.fromkeys(
+        ("message_bytes_max", "assembling_bytes_per_connection", "assembling_bytes_per_node"), "4 MiB"))
+    api = broker.api()
+    block(api)
+    conn, mqtt = amqp(broker), broker.mqtt()
+    frames, packet = conn.publish_frames(1, "", "q", LARGE), rawmqtt.packet(0x30, b"\0\1t" + LARGE[:500_000])
+    conn.send_bytes(frames[:1000])
+    mqtt.sock.sendall(packet[:1000])
+    wait_until_blocked(api, 2)
+    stomp = stomp_clients.raw(broker).connect()
+    stomp.send("SEND", b"x" * 1_100_000, destination="/amq/queue/q")
+    assert b"not enough memory" in stomp.expect("ERROR").body
+    api.delete(QUOTA)
+    conn.send_bytes(frames[1000:])
+    await_confirms(conn, 1)
+    mqtt.sock.sendall(packet[1000:])
+    assert Site(broker).bodies("q", 2) == [LARGE, LARGE[:500_000]]
+
+
+def test_consumers_refusals_and_deletions_do_not_wait(node):
+    broker = node()
+    api, mqtt = broker.api(), broker.mqtt(level=5)
+    mqtt.publish("t", b"kept", 1, retain=True)
+    block(api)
+    assert puback(mqtt, "t", b"", retain=True) == 0
+    mqtt.subscribe(("other", 1))
+    assert puback(mqtt, "t") == 0
+    getter, consumer = amqp(broker), amqp(broker)
+    assert confirmed(consumer, "", "nowhere") == 1
+    getter.call(1, "basic.get", queue="q", no_ack=True)
+    consumer.call(1, "basic.consume", queue="q")
+    assert (confirmed(getter, "", "full"), confirmed(consumer, "", "full")) == (1, 2)
+
+    def is_throttled():
+        confirmed(consumer, "", "full", LARGE[:1 << 20])
+        return "flow" in [one["state"] for one in api.get("connections")]
+
+    until(is_throttled)
+    api.put("users/ada", {"password": "pw", "tags": ""})
+    api.put("permissions/%2F/ada", ALL | {"write": "^mqtt-"})
+    denied = amqp(broker, user="ada", password="pw")
+    denied.publish(1, "", "q")
+    denied.expect_close(1, 403)
+    assert puback(broker.mqtt(level=5, user="ada", password="pw"), "t") == NOT_AUTHORIZED
+
+
+def test_a_publish_that_awaits_a_backend_is_blocked_until_its_route_changes(node, backend):
+    broker = node(backend.settings, auth_backends="internal,http")
+    api, ada = broker.api(), {"user": "ada", "password": "pw"}
+    block(api)
+    conn, mqtt = amqp(broker, **ada), broker.mqtt(**ada)
+    bind = rawamqp.encode_method("queue.bind", queue="q", exchange="amq.direct", routing_key="k")
+    conn.send_bytes(rawamqp.encode_frame(1, 1, bind) + conn.publish_frames(1, "amq.direct", "k"))
+    packet_id = mqtt.publish("t", b"x", 1, wait=False)
+    wait_until_blocked(api, 2)
+    assert Site(broker).length("q") == 0
+    api.delete("queues/%2F/q")
+    await_confirms(conn, 1)
+    mqtt.ack(rawmqtt.PUBACK, packet_id)
+
+
+def test_blocked_publishers_leave_slots_and_can_be_closed(node):
+    broker = node(connections_max=5, blocked_linger_seconds=0)
+    api = broker.api()
+    block(api)
+    api.put("users/ada", {"password": "pw", "tags": ""})
+    api.put("permissions/%2F/ada", ALL)
+    revoked = blocked_publisher(broker, user="ada", password="pw")
+    gone, closed, last = (blocked_publisher(broker) for _ in range(3))
+    late = broker.mqtt(level=5)
+    late.publish("t")
+    assert late.closed() == SERVER_BUSY
+    late.abort()
+    gone.send_bytes(CLOSE)
+    gone.abort()
+    api.delete("users/ada")
+    revoked.expect_connection_close(320)
+    name = next(one["name"] for one in api.get("connections") if one["peer_port"] == closed.sock.getsockname()[1])
+    api.delete(path("connections", name))
+    closed.expect_connection_close(320)
+    until(lambda: metric(broker, "menzil_connections_ended_blocked_total") == 4)
+    api.delete(QUOTA)
+    await_confirms(last, 1)
+    assert ready(last, "q") == 1
+
+
+def test_requests_that_add_messages_fail_and_moves_continue(node):
+    broker = node()
+    api, site = broker.api(), Site(broker)
+    block(api)
+    for route, body in [("mqtt/publish/%2F", {"topic": "t", "payload": "x"}), ("queues/%2F/q/import", line("x")),
+                        ("queues/%2F/full/copy", {"to": "q", "count": 1})]:
+        assert b"max-bytes" in api.request("POST", route, body).body, route
+    assert site.length("q") == 0
+    api.post("queues/%2F/full/move", {"to": "q", "count": 1})
+    site.shovel(src_queue="q", dest_queue="drained")
+    assert site.bodies("drained", 1) == [b"x" * 20_000]
+
+
+def test_links_wait_and_name_no_backlog_of_another_virtual_host(node):
+    remote = node()
+    broker = node(f'[[mqtt_bridges]]\nname = "up"\naddress = "{remote.host}:{remote.mqtt_port}"\ntopic = ["t in 1"]\n')
+    api, here, there = broker.api(), Site(broker), Site(remote)
+    until(lambda: api.get("mqtt/bridges")[0]["state"] == "running")
+    block(api)
+    add_vhost(broker, "other")
+    for vhost, name in ("%2F", "own"), ("other", "foreign"):
+        there.declare(name)
+        there.publish(name, numbers(0, 3))
+        shovel = {"src-uri": there.uri, "src-queue": name, "dest-uri": "amqp:///%2F", "dest-queue": name}
+        api.put(f"parameters/shovel/{vhost}/{name}", {"value": shovel})
+    publisher = remote.mqtt()
+    for body in numbers(0, 3):
+        publisher.publish("t", body, 1)
+
+    def reasons():
+        found = {one["name"]: one["error"] or "" for one in api.get("links")}
+        return len(found) == 3 and all("max-bytes" in reason for reason in found.values()) and found
+
+    assert {name for name, reason in until(reasons).items() if "10000" in reason} == {"own", "up"}
+    assert [here.length(queue) for queue in ("q", "own", "foreign")] == [0] * 3
+    api.delete(QUOTA)
+    assert [here.bodies(queue, 3) for queue in ("q", "own", "foreign")] == [numbers(0, 3)] * 3
+
+
+@pytest.fixture
+def scene(tmp_path):
+    with configured_cluster(tmp_path, "") as cluster:
+        scene = Scene(cluster)
+        with scene.cleanup:
+            yield scene
+
+
+def test_blocked_publishers_continue_after_a_move_and_a_crash(scene):
+    block(scene.leader.api())
+    survivors = scene.leader, scene.third
+    conns = [scene.amqp(node, **NOTIFIED) for node in survivors]
+    clients = [scene.mqtt(node) for node in survivors]
+    qos = rawamqp.encode_frame(1, 1, rawamqp.encode_method("basic.qos"))
+    changes = lambda: scene.move(scene.entry), scene.kill_leader
+    for number, change in enumerate(changes):
+        until(lambda: b"max-bytes" in http_publish(scene.third.api(), "full").body)
+        for index, (conn, client) in enumerate(zip(conns, clients, strict=True)):
+            conn.send_bytes(conn.publish_frames(1, "", "q", b"a%d%d" % (index, number), PERSISTENT, chunk=2) + qos)
+            client.publish("t", b"m%d%d" % (index, number), 1, wait=False)
+        wait_until_blocked(scene.third.api(), 4)
+        change()
+    until(lambda: scene.third.api().request("DELETE", QUOTA).status in (204, 404))
+    for conn in conns:
+        await_confirms(conn, 2)
+    conns[0].call(1, "basic.consume", queue="q", no_ack=True, timeout=WAIT)
+    by_publisher = sorted((one.body for one in delivered(conns[0], 8)), key=lambda body: body[:2])
+    assert by_publisher == b"a00 a01 a10 a11 m00 m01 m10 m11".split()
+
+
+def test_a_link_on_another_node_waits_unless_it_only_moves_messages(scene):
+    api, conn = scene.leader.api(), scene.amqp(scene.leader)
+    block(api)
+    add_vhost(scene.leader, "other")
+    scene.cluster.wait_until_replicated()
+    if scene.cluster.leader("other") is scene.leader:
+        move("other", scene.third)
+    api.put("queues/other/source", {"durable": True})
+    api.post("queues/other/source/import", line("new"))
+    api.put("queues/%2F/drained", {"durable": True})
+    for vhost, source, destination in ("other", "source", "q"), ("%2F", "full", "drained"):
+        shovel = {"src-uri": f"amqp:///{vhost}", "src-queue": source, "dest-uri": "amqp:///%2F",
+                  "dest-queue": destination}
+        api.put(f"parameters/shovel/other/{source}", {"value": shovel})
+    until(lambda: ready(conn, "drained") > 0)
+    until(lambda: any("max-bytes" in (one["error"] or "") for one in api.get("links")))
+    assert ready(conn, "q") == 0
+    api.delete(QUOTA)
+    until(lambda: ready(conn, "q") == 1)
