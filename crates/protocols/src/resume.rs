@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_base::config::Protocol;
-use menzil_base::trunk::Substream;
+use menzil_base::trunk::{Substream, Trunk};
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::ConnectionId;
 use menzil_node::auth::sessions::cleared_passwords;
@@ -292,9 +292,15 @@ impl Takeover {
         self.restore_in_turns(idle, barrier);
     }
 
-    fn restore_group(&self, cluster: &Cluster, group: &[DetachedClient], barrier: &StartBarrier) {
+    fn restore_group(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        group: &[DetachedClient],
+        barrier: &StartBarrier,
+    ) {
         let mut offers = Vec::with_capacity(group.len());
         let mut unreachable: BTreeMap<u64, Vec<ClientId>> = BTreeMap::new();
+        let mut sent: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for DetachedClient {
             moved: moved_client,
             trunk,
@@ -311,12 +317,18 @@ impl Takeover {
                 unreachable.entry(client.node).or_default().push(client);
                 continue;
             };
+            sent.entry(moved_client.client.node)
+                .or_default()
+                .push((moved_client.client, substream.trunk().clone()));
             // An offer without progress tells the entry node that this is a planned move.
             let offered = self.offer(moved_client.client, None, substream);
             offers.push((moved_client, offered));
         }
         for (entry_node, clients) in unreachable {
             self.refuse_on_return(entry_node, clients);
+        }
+        for (entry_node, clients) in sent {
+            tokio::spawn(Arc::clone(self).refuse_undelivered(entry_node, clients));
         }
         for (moved_client, offered) in offers {
             if let Err(reason) = self.restore_moved(moved_client, offered.clone(), barrier.clone())
@@ -325,6 +337,22 @@ impl Takeover {
                     .close_imported(&self.node, moved_client.connection);
                 offered.refuse(&self.node, &reason);
             }
+        }
+    }
+
+    /// Refuses the moved clients whose offers are lost with their trunks.
+    async fn refuse_undelivered(self: Arc<Self>, entry_node: u64, sent: Vec<(ClientId, Trunk)>) {
+        let Some(cluster) = &self.node.cluster else {
+            return;
+        };
+        cluster.trunks.flush_node(entry_node).await;
+        let lost: Vec<_> = sent
+            .into_iter()
+            .filter(|(_, trunk)| trunk.has_failed())
+            .map(|(client, _)| client)
+            .collect();
+        if !lost.is_empty() {
+            self.refuse_on_return(entry_node, lost);
         }
     }
 

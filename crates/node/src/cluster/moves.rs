@@ -81,6 +81,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     cluster.engine().set_prepares_transfers(true);
     apply_feature_level(node);
     transport::serve(node, cluster);
+    entry_nodes::serve(node, cluster);
     obstacles::serve(node, cluster);
     losses::serve(node, cluster);
     retrieval::serve(node, cluster);

@@ -38,7 +38,7 @@ impl Takeover {
         });
     }
 
-    async fn run_turns(&self, mut clients: Clients) {
+    async fn run_turns(self: &Arc<Self>, mut clients: Clients) {
         let Some(cluster) = &self.node.cluster else {
             return;
         };

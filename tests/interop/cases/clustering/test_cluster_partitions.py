@@ -145,6 +145,23 @@ def test_a_leader_without_the_catalog_gives_its_virtual_host_to_a_node_that_has_
 
 
 @in_namespaces(3)
+def test_a_move_is_refused_if_the_successor_does_not_reach_an_entry_node(cluster):
+    cluster.wait_until_replicated()
+    leader, successor, entry = cluster.leader(), *cluster.followers()
+    conn = rawamqp.Conn.open(entry.target(), timeout=WAIT_SECONDS)
+    conn.channel(1)
+    conn.call(1, "queue.declare", queue="mine", exclusive=True)
+    cut([successor], [entry])
+
+    def is_refused():
+        answer = leader.api().request("POST", "cluster/transfers", {"vhost": "/", "node": successor.name})
+        return b"has clients and does not answer" in answer.body
+
+    until(is_refused, "the refusal")
+    conn.call(1, "queue.declare", queue="mine", passive=True)
+
+
+@in_namespaces(3)
 def test_commands_notice_a_link_that_has_just_broken(cluster):
     cluster.wait_until_replicated()
     leader, first, second = cluster.leader(None), *cluster.followers(None)

@@ -65,7 +65,6 @@ struct Move {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     plan: Plan,
-    planned_at: Instant,
     /// The engine's plan is completed or cancelled.
     is_decided: bool,
     /// An operator has forced the move of this virtual host.
@@ -107,7 +106,6 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         shard,
         is_for_drain: !plan.is_optional && hand_over::is_draining(cluster),
         plan,
-        planned_at: Instant::now(),
         is_decided: false,
         recipient: None,
         is_force_requested,
@@ -238,7 +236,8 @@ impl Move {
         !is_revived && cluster.engine().confirm_transfer(&self.plan.leadership)
     }
 
-    /// Repeats [`Move::offer`] with other voters until one accepts, or returns the last refusal.
+    /// Repeats [`Move::offer`] with other voters until one accepts and reaches the entry nodes.
+    /// Otherwise, it returns the last voter's answer.
     async fn find_successor(
         &mut self,
         cluster: &Cluster,
@@ -246,7 +245,8 @@ impl Move {
     ) -> Option<Result<Successor, Refusal>> {
         loop {
             let answer = self.offer(cluster, bytes).await?;
-            if answer.is_ok() {
+            if answer.is_ok() && !entry_nodes::is_cut_off(cluster, &self.shard, self.plan.to).await
+            {
                 return Some(answer);
             }
             let Some(to) = cluster.engine().replace_successor(&self.plan.leadership) else {
@@ -384,14 +384,25 @@ impl Move {
     async fn await_entry_nodes(&self, cluster: &Cluster) -> bool {
         let started_at = Instant::now();
         let should_wait = || {
-            let deadline = if self.is_forced() {
-                self.planned_at + entry_nodes::FORCED_ANSWER_TIMEOUT
+            let time_limit = if self.is_forced() {
+                entry_nodes::FORCED_ANSWER_TIMEOUT
             } else {
-                started_at + entry_nodes::ANSWER_TIMEOUT
+                entry_nodes::ANSWER_TIMEOUT
             };
-            Instant::now() < deadline && self.should_continue(cluster)
+            started_at.elapsed() < time_limit && self.should_continue(cluster)
         };
-        let silent = entry_nodes::find_silent(cluster, &self.shard, should_wait).await;
+        let silent = loop {
+            let silent = entry_nodes::find_silent(cluster, &self.shard, should_wait).await;
+            if silent.is_some() {
+                break silent;
+            }
+            let unreached = entry_nodes::find_unreached(cluster, &self.shard, self.plan.to).await;
+            // The successor's trunks outlast a short gap, so a forced move does not wait for it.
+            if unreached.is_none() || self.is_forced() || !should_wait() {
+                break unreached;
+            }
+            sleep(progress::CHECK_INTERVAL).await;
+        };
         if !self.should_continue(cluster) {
             return false;
         }
@@ -400,12 +411,16 @@ impl Move {
         if self.is_forced() {
             log::warn(
                 "moving a virtual host although a node does not answer; that node's clients can \
-                 lose their exclusive queues and the deliveries that need no acknowledgement",
+                 lose exclusive queues, the messages of clean MQTT sessions, and deliveries that \
+                 need no acknowledgement",
                 &[("virtual_host", &self.shard.name), ("node", &name)],
             );
             return true;
         }
-        let reason = format!("the node {name} has clients and does not answer; try again");
+        let reason = format!(
+            "the node {name} has clients and does not answer the leader or its successor; repair \
+             the network, and try again"
+        );
         self.give_up(cluster, &reason);
         false
     }

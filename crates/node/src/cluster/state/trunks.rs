@@ -151,7 +151,7 @@ impl Trunks {
     }
 
     /// Waits until one node has received all that was written so far, or its trunks have failed.
-    pub(crate) async fn flush_node(&self, node: NodeId) {
+    pub async fn flush_node(&self, node: NodeId) {
         self.begin_flushes(|other| other == node).join_all().await;
     }
 
