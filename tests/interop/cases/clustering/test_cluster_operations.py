@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -86,6 +87,17 @@ def test_at_most_one_of_two_simultaneous_drains_succeeds():
             node.api("PUT", "maintenance", {"close_connections": False, "force": True})
         answers = list(pool.map(lambda node: node.api().request("PUT", "maintenance", {}), nodes))
     assert any(b"quorum_critical" in answer.body for answer in answers)
+
+
+def test_at_most_one_of_two_simultaneous_stops_succeeds():
+    def stop(node):
+        return subprocess.run([node.binary, "ctl", "--data-dir", node.data, "stop"],
+                              capture_output=True, text=True, check=False).stderr
+
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster, ThreadPoolExecutor() as pool:
+        cluster.wait_until_replicated()
+        errors = list(pool.map(stop, [cluster.leader(), cluster.followers()[0]]))
+    assert any("would lose the quorum" in error for error in errors), errors
 
 
 def test_a_command_that_would_lose_the_quorum_is_refused_unless_forced(cluster):

@@ -9,7 +9,7 @@ use axum::Extension;
 use menzil_base::log;
 use menzil_node::cluster::moves;
 use menzil_node::cluster::operations::quorum;
-use menzil_node::cluster::operations::reachability::DrainAnnouncement;
+use menzil_node::cluster::operations::reachability::Announcement;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::connections::maintenance::Stage;
 
@@ -97,7 +97,7 @@ pub(crate) async fn drain(
     let has_begun =
         || node.maintenance.is_close_deferred() || node.maintenance.closes_connections();
     let _announcement = if closes_connections {
-        node.cluster.as_ref().map(DrainAnnouncement::new)
+        node.cluster.as_ref().map(Announcement::of_drain)
     } else {
         None
     };

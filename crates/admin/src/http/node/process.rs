@@ -4,6 +4,8 @@ use axum::Extension;
 use menzil_base::config::{LogLevel, Settings};
 use menzil_base::log;
 use menzil_node::cluster::moves;
+use menzil_node::cluster::operations::quorum;
+use menzil_node::cluster::operations::reachability::Announcement;
 
 use super::maintenance::begin_hand_over;
 use crate::http::Peer;
@@ -26,12 +28,6 @@ pub(crate) async fn stop(
         "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
     )?;
     let is_forced = query.flag("force");
-    if !is_forced {
-        menzil_node::cluster::operations::quorum::check_can_stop(&node)
-            .await
-            .map_err(quorum_critical_error)?;
-    }
-    begin_hand_over(&node, is_forced).await?;
     // The task continues if the client disconnects.
     tokio::spawn(hand_over_and_stop(node, is_forced))
         .await
@@ -39,6 +35,13 @@ pub(crate) async fn stop(
 }
 
 async fn hand_over_and_stop(node: Arc<Node>, is_forced: bool) -> Reply {
+    let announcement = node.cluster.as_ref().map(Announcement::of_stop);
+    if !is_forced {
+        quorum::check_can_stop(&node)
+            .await
+            .map_err(quorum_critical_error)?;
+    }
+    begin_hand_over(&node, is_forced).await?;
     let Some(report) = moves::hand_over_before_stop(&node).await else {
         let reason = "the node was revived during the stop; repeat the command to stop it";
         return Err(
@@ -54,6 +57,13 @@ async fn hand_over_and_stop(node: Arc<Node>, is_forced: bool) -> Reply {
     if let Some(reason) = &report.refusal {
         return Err(not_movable_error(reason));
     }
+    if !is_forced {
+        quorum::confirm_stop(&node)
+            .await
+            .map_err(|reason| quorum_critical_error(reason).with_possible_effect())?;
+    }
+    // The stop is certain now, so it stays announced.
+    std::mem::forget(announcement);
     node.stop_requested.notify_one();
     match report.loss {
         Some(loss) => ok(&json!({ "loss": loss })),

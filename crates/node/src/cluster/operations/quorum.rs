@@ -3,15 +3,38 @@
 //! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
 //! members, users and permissions.
 
+use std::time::{Duration, Instant};
+
 use menzil_cluster::{GroupId, NodeId};
 
 use super::describe_groups;
 use super::reachability::Reachability;
 use crate::driver::Node;
 
+/// How long replicas may count as behind after their leader has moved.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
 /// Fails, with the reason, if a group would lose its quorum without this node.
 pub async fn check_can_stop(node: &Node) -> Result<(), String> {
     check_quorums(node, "stopping", |_, _| false).await
+}
+
+/// Repeats [`check_can_stop`] after the leaders have moved. If that fails, the node can lead again.
+pub async fn confirm_stop(node: &Node) -> Result<(), String> {
+    let started_at = Instant::now();
+    while let Err(reason) = check_can_stop(node).await {
+        if started_at.elapsed() >= CATCH_UP_TIMEOUT {
+            if let Some(cluster) = &node.cluster {
+                cluster
+                    .engine()
+                    .set_draining(node.maintenance.closes_connections());
+            }
+            return Err(reason);
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+    Ok(())
 }
 
 /// As [`check_can_stop`], but counts other drained nodes as stopped, which they are about to be.
@@ -38,6 +61,7 @@ async fn check_quorums(
     let view = cluster.view();
     let placements = catalog.placements();
     let local_id = cluster.local_id();
+    let staying_nodes = catalog.eligible_nodes();
     let is_critical = |group: GroupId| {
         // Prefer the members that the leader has announced to those that the catalog specifies.
         let claim = view.claims.get(&group);
@@ -49,7 +73,11 @@ async fn check_quorums(
         let is_alive = |id: NodeId| view.live_nodes.contains(&id);
         let remains_available = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.lagging_members.contains(&id));
-            id != local_id && is_alive(id) && !is_behind && !is_absent(&reachability, id)
+            id != local_id
+                && is_alive(id)
+                && staying_nodes.contains(&id)
+                && !is_behind
+                && !is_absent(&reachability, id)
         };
         members.voters.contains(&local_id)
             && members.has_quorum(is_alive)
@@ -62,6 +90,8 @@ async fn check_quorums(
     let is_other_absent = |id: &NodeId| *id != local_id && is_absent(&reachability, *id);
     let remedy = if reachability.has_broken_link() {
         "repair the network between the other nodes"
+    } else if staying_nodes.len() < catalog.members.iter().len() {
+        "start the other nodes and wait until the removal of a node has finished"
     } else if view.live_nodes.iter().any(is_other_absent) {
         "start or revive the other nodes and drain one node at a time"
     } else {

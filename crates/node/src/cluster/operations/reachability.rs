@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_cluster::{Members, NodeId};
@@ -31,6 +31,7 @@ struct Report {
     reached: BTreeSet<NodeId>,
     /// Whether the node is drained, or has announced a drain.
     is_draining: bool,
+    is_stopping: bool,
 }
 
 impl Reachability {
@@ -41,7 +42,7 @@ impl Reachability {
         }
         let nodes = cluster.view().live_nodes.clone();
         let mut reports = request_reports(cluster, &nodes, &nodes, REPORT_TIMEOUT).await;
-        reports.insert(cluster.local_id(), local_report(cluster, &reports));
+        reports.insert(cluster.local_id(), local_report(node, cluster, &reports));
         Self(reports)
     }
 
@@ -56,16 +57,19 @@ impl Reachability {
                 .filter(|other| !(engine.has_broken_link(id) && engine.has_broken_link(*other)))
                 .collect(),
             is_draining: engine.is_draining(id),
+            is_stopping: false,
         };
         Self(nodes().map(|id| (id, report(id))).collect())
     }
 
-    /// Whether one of the available voters reaches enough of the others to lead them.
+    /// Whether one of the available voters reaches enough of the others to lead them. A node that
+    /// is stopping is not available.
     pub(super) fn has_quorum(
         &self,
         members: &Members,
         is_available: impl Fn(NodeId) -> bool,
     ) -> bool {
+        let is_available = |id| is_available(id) && !self.is_stopping(id);
         members.voters.iter().any(|&leader| {
             is_available(leader)
                 && members.has_quorum(|id| {
@@ -84,6 +88,10 @@ impl Reachability {
         self.0.get(&id).is_some_and(|report| report.is_draining)
     }
 
+    fn is_stopping(&self, id: NodeId) -> bool {
+        self.0.get(&id).is_some_and(|report| report.is_stopping)
+    }
+
     fn reaches(&self, from: NodeId, to: NodeId) -> bool {
         self.0
             .get(&from)
@@ -91,20 +99,28 @@ impl Reachability {
     }
 }
 
-/// While this value exists, the quorum checks of other nodes count this node as drained. A node
-/// creates it before its own check, so at least one of two simultaneous drains sees the other.
-pub struct DrainAnnouncement<'a>(&'a Cluster);
+/// While this value exists, the quorum checks of other nodes count this node as drained or stopped.
+/// A node creates it before its own check, so one of two simultaneous commands sees the other.
+pub struct Announcement<'a>(&'a AtomicU64);
 
-impl<'a> DrainAnnouncement<'a> {
-    pub fn new(cluster: &'a Cluster) -> Self {
-        cluster.drain.announcements.fetch_add(1, Ordering::SeqCst);
-        Self(cluster)
+impl<'a> Announcement<'a> {
+    pub fn of_drain(cluster: &'a Cluster) -> Self {
+        Self::new(&cluster.drain.announcements)
+    }
+
+    pub fn of_stop(cluster: &'a Cluster) -> Self {
+        Self::new(&cluster.drain.stop_announcements)
+    }
+
+    fn new(count: &'a AtomicU64) -> Self {
+        count.fetch_add(1, Ordering::SeqCst);
+        Self(count)
     }
 }
 
-impl Drop for DrainAnnouncement<'_> {
+impl Drop for Announcement<'_> {
     fn drop(&mut self) {
-        self.0.drain.announcements.fetch_sub(1, Ordering::SeqCst);
+        self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -118,16 +134,19 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
             async move {
                 let cluster = node.cluster.as_ref()?;
                 let answers = request_reports(cluster, &targets, &[], PROBE_TIMEOUT).await;
-                Some(local_report(cluster, &answers))
+                Some(local_report(&node, cluster, &answers))
             }
         });
 }
 
-fn local_report(cluster: &Cluster, answers: &BTreeMap<NodeId, Report>) -> Report {
+fn local_report(node: &Node, cluster: &Cluster, answers: &BTreeMap<NodeId, Report>) -> Report {
     // An announcement ends after its drain has begun, so it is read first.
     let is_announced = cluster.drain.announcements.load(Ordering::SeqCst) > 0;
+    let is_stopping = cluster.drain.stop_announcements.load(Ordering::SeqCst) > 0
+        || node.moves.forced.lock().is_leaving;
     Report {
         reached: answers.keys().copied().collect(),
+        is_stopping,
         is_draining: is_announced || cluster.engine().is_draining(cluster.local_id()),
     }
 }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Drain {
     /// The number of requests that are about to drain this node, unless their checks fail.
     pub(crate) announcements: AtomicU64,
+    /// The same for requests to stop it.
+    pub(crate) stop_announcements: AtomicU64,
     /// The highest connection ID that the drain has reached. Clients are disconnected in the order
     /// of their IDs.
     pub(crate) last_connection: AtomicU64,
