@@ -255,3 +255,19 @@ test('deleting a queue asks again if it has grown', async ({ page, broker, open 
   await page.getByRole('button', { name: 'Delete all' }).click();
   await expect(page.getByText('There are no queues')).toBeVisible();
 });
+
+test('a queue shows the control that limits it, and a pause warns of its TTL', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  const definition = { 'max-unacked': 1, 'delivery-rate': '50/s', 'message-ttl': 3600000 };
+  await broker.api('PUT', 'policies/%2F/mail', { pattern: 'emails', definition });
+  await fill(channel, 'emails', 5);
+  await channel.consume('emails', () => {});
+  await open('#/queues/%2F/emails');
+  await expect(page.getByText('limited by max-unacked')).toBeVisible();
+  await page.getByRole('button', { name: 'Pause deliveries' }).click();
+  await expect(page.getByRole('dialog')).toContainText('TTL ends during the pause are discarded');
+  await page.getByRole('button', { name: 'Pause queue' }).click();
+  await expect(page.locator('.badge', { hasText: /^paused$/ })).toBeVisible();
+  await page.getByRole('button', { name: 'Resume deliveries' }).click();
+  await expect(page.getByText('limited by max-unacked')).toBeVisible();
+});

@@ -8,6 +8,7 @@ pub mod backup;
 mod backup_status;
 mod cluster_status;
 pub mod definitions;
+mod delivery_controls;
 mod doctor;
 pub mod explain;
 mod finding;

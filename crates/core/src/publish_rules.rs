@@ -26,6 +26,7 @@ use crate::queue::{Queue, SettleBatch};
 pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
     queue.settings.deduplication.is_none()
         && queue.message_groups.is_none()
+        && !queue.has_controls()
         && !id.is_backlog()
         && !queue.role.is_stream()
         && !queue.holds_delayed_messages()

@@ -46,7 +46,9 @@ const NEW_QUEUE_ARGUMENTS: &[(&str, ArgumentType)] = &[
     ("x-delayed-retry-min", Integer),
     ("x-delayed-retry-type", Text),
     ("x-delivery-limit", Integer),
+    ("x-delivery-rate", Text),
     ("x-group-header", Text),
+    ("x-max-unacked", Integer),
     ("x-overflow", Text),
     ("x-single-active-consumer", Flag),
 ];

@@ -26,6 +26,8 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
   { title: 'Dead letter routing key', name: 'dead-letter-routing-key', type: 'String', hint: 'Replaces the routing key of dead letters' },
   { title: 'Dead letter strategy', name: 'dead-letter-strategy', type: 'String', hint: 'at-most-once or at-least-once' },
   { title: 'Delivery limit', name: 'delivery-limit', type: 'Number', operator: true, hint: 'Redeliveries before a message is dead-lettered; -1 for no limit' },
+  { title: 'Delivery rate', name: 'delivery-rate', type: 'String', operator: true, hint: 'For all consumers together, such as 50/s or 100/m' },
+  { title: 'Max unacked', name: 'max-unacked', type: 'Number', operator: true, hint: 'Unacknowledged messages of all consumers together' },
   { title: 'Retry type', name: 'delayed-retry-type', type: 'String', operator: true, hint: 'Which requeued messages are delayed: all, failed, returned or disabled' },
   { title: 'Min retry delay', name: 'delayed-retry-min', type: 'Number', operator: true, hint: 'Milliseconds, multiplied by the number of failures' },
   { title: 'Max retry delay', name: 'delayed-retry-max', type: 'Number', operator: true, hint: 'Milliseconds' },

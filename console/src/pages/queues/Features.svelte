@@ -44,9 +44,19 @@
       return sources.length ? [{ text, title }] : [];
     }),
   );
-  const all: { text: string; title?: string; isPolicy?: boolean }[] = $derived([
+  const controls = $derived(
+    Object.entries({
+      pause: queue.state === 'paused' && 'paused',
+      'delivery-rate': queue.delivery_rate && `rate ${queue.delivery_rate}`,
+      'max-unacked': queue.max_unacked && `max unacked ${count(queue.max_unacked)}`,
+    }).flatMap(([key, text]) =>
+      text ? [{ text, tone: key === 'pause' || key === queue.limited_by ? 'warn' : 'muted' }] : [],
+    ),
+  );
+  const all: { text: string; title?: string; tone?: string }[] = $derived([
+    ...controls,
     ...properties.map((text) => ({ text })),
-    ...(queue.policy ? [{ text: `policy ${queue.policy}`, title: queue.policy, isPolicy: true }] : []),
+    ...(queue.policy ? [{ text: `policy ${queue.policy}`, title: queue.policy, tone: 'in' }] : []),
     ...settings,
   ]);
   const shown = $derived(brief ? all.slice(0, 2) : all);
@@ -54,8 +64,8 @@
 </script>
 
 <span class="row">
-  {#each shown as { text, title, isPolicy }, at (at)}
-    <bdi class="badge {isPolicy ? 'in' : 'muted'}" {title}>{visibleName(text)}</bdi>
+  {#each shown as { text, title, tone }, at (at)}
+    <bdi class="badge {tone ?? 'muted'}" {title}>{visibleName(text)}</bdi>
   {/each}
   {#if omitted.length}<span class="badge muted" title={omitted.join(', ')}>+{omitted.length}</span>{/if}
 </span>

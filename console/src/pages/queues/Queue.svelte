@@ -62,6 +62,24 @@
     });
   }
 
+  async function pause(): Promise<void> {
+    const warnings = (await current()).pause_warnings ?? [];
+    confirm({
+      title: `Pause ${visibleName(name)}?`,
+      text: ['Consumers get no messages until you resume the queue. Publishing continues.', ...warnings].join(' '),
+      action: 'Pause queue',
+      run: async () => {
+        await api.put('/api/queues/{vhost}/{name}/pause', { vhost, name });
+        toast(`Paused ${name}.`);
+      },
+    });
+  }
+
+  async function resume(): Promise<void> {
+    await api.put('/api/queues/{vhost}/{name}/resume', { vhost, name });
+    toast(`Resumed ${name}.`);
+  }
+
   async function remove(): Promise<void> {
     const { messages, message_bytes, consumers } = await current();
     confirm({
@@ -78,6 +96,11 @@
     });
   }
 
+  function limitNote({ state, limited_by }: Schema['Queue']): string | undefined {
+    if (state === 'paused') return 'paused';
+    return limited_by ? `limited by ${limited_by}` : undefined;
+  }
+
   function trend({ messages, growth_rate }: Schema['Queue']): string | undefined {
     const change = growth_rate ?? 0;
     return change < 0 && messages ? `empty in ${duration((messages / -change) * 1000)}` : undefined;
@@ -91,6 +114,10 @@
       {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
       {#if may.read}<TraceButton {vhost} kind="queue" {name} />{/if}
       {#if mayMove}<button onclick={() => (isMoving = true)}>Move messages</button>{/if}
+      {#if may.configure && !queue.data.exclusive && !isStream}
+        {const isPaused = $derived(queue.data.state === 'paused')}
+        <button onclick={() => attempt(isPaused ? resume : pause)}>{isPaused ? 'Resume' : 'Pause'} deliveries</button>
+      {/if}
       {#if may.read && !queue.data.exclusive && !isStream}<button class="danger" onclick={() => attempt(purge)}>
           Purge
         </button>{/if}
@@ -121,7 +148,12 @@
             note: trend(queue),
           },
           { label: 'Incoming', value: rateOf(queue.message_stats, 'publish') },
-          { label: 'Deliver', value: rateOf(queue.message_stats, 'deliver_get') },
+          {
+            label: 'Deliver',
+            value: rateOf(queue.message_stats, 'deliver_get'),
+            tone: !!limitNote(queue) && 'warn',
+            note: limitNote(queue),
+          },
           { label: 'Consumers', value: count(queue.consumers) },
         ]}
       />

@@ -87,7 +87,10 @@ impl ProgressTracker {
             };
         }
 
-        let has_work = if sample.no_ack {
+        // During a pause, a consumer may be waiting for the rest of a batch.
+        let has_work = if sample.is_queue_paused {
+            false
+        } else if sample.no_ack {
             sample.is_blocked && sample.queue_ready > 0 && !sample.is_standby
         } else {
             sample.unsettled > 0

@@ -5,6 +5,7 @@
 //! [`QueueCheck::examine`] to report the *suspects*, which are the queues whose counters show a
 //! problem. An [`EventBurst`] counts events that follow each other without a long pause.
 
+mod controls;
 mod dead_letters;
 mod findings;
 mod old_messages;
@@ -36,6 +37,7 @@ pub(super) struct QueueCheck {
     suspects: Vec<(QueueView, Symptoms)>,
     /// The queues of this examination that have dead-lettered messages.
     dead_letter_sources: Vec<QueueView>,
+    paused: Vec<QueueView>,
     old_messages: old_messages::OldMessageCheck,
 }
 
@@ -84,11 +86,15 @@ impl QueueCheck {
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.old_messages = old_messages::OldMessageCheck::new(now_ms);
         self.suspects = Vec::new();
+        self.paused = Vec::new();
         self.dead_letter_sources = Vec::new();
     }
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
         self.old_messages.observe(queue);
+        if queue.is_paused {
+            self.paused.push(queue.clone());
+        }
         let length = queue.ready + queue.unsettled;
         let counters = &queue.counters;
         // A stream is meant to grow.
@@ -134,6 +140,12 @@ impl QueueCheck {
             .retain(|_, tracker| tracker.sample.uptime_seconds == host.now);
         self.trackers.shrink_to(2 * self.trackers.len());
         std::mem::take(&mut self.old_messages).examine(host, causes, report);
+        self.paused.sort_by_key(|queue| Reverse(queue.ready));
+        for queue in std::mem::take(&mut self.paused) {
+            report.add_lazily(Kind::QueuePaused, host.audience(), || {
+                Some(controls::pause_finding(host, &queue))
+            });
+        }
         let mut suspects = std::mem::take(&mut self.suspects);
         suspects.retain(|(queue, _)| !causes.capture_queues.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));

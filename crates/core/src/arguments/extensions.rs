@@ -50,6 +50,16 @@ const EXTENSION_GROUPS: &[ArgumentPrefixGroup] = &[
         accepted_text: "queues accept x-group-header",
     },
     ArgumentPrefixGroup {
+        prefix: b"x-delivery-rat",
+        known: &[(ArgumentTarget::Queue, &["x-delivery-rate"])],
+        accepted_text: "queues accept x-delivery-rate",
+    },
+    ArgumentPrefixGroup {
+        prefix: b"x-max-unack",
+        known: &[(ArgumentTarget::Queue, &["x-max-unacked"])],
+        accepted_text: "queues accept x-max-unacked",
+    },
+    ArgumentPrefixGroup {
         prefix: b"atomic",
         known: &[(ArgumentTarget::Exchange, &["atomic-routing"])],
         accepted_text: "exchanges accept atomic-routing",

@@ -6,7 +6,7 @@
 use menzil_model::{Name, Table};
 
 use crate::api::{Object, Refusal};
-use crate::feature_level::{self, RELEASE_0_2, Unsupported};
+use crate::feature_level::{self, RELEASE_0_2, RELEASE_0_4, Unsupported};
 
 const ARGUMENT_LEVELS: &[(&str, u32)] = &[
     ("alternate-exchange", RELEASE_0_2),
@@ -28,6 +28,7 @@ const ARGUMENT_LEVELS: &[(&str, u32)] = &[
     ("x-delayed-retry-type", RELEASE_0_2),
     ("x-delayed-type", RELEASE_0_2),
     ("x-delivery-limit", RELEASE_0_2),
+    ("x-delivery-rate", RELEASE_0_4),
     ("x-empty-matches-any", RELEASE_0_2),
     ("x-expires", RELEASE_0_2),
     ("x-group-header", RELEASE_0_2),
@@ -39,6 +40,7 @@ const ARGUMENT_LEVELS: &[(&str, u32)] = &[
     ("x-max-length", RELEASE_0_2),
     ("x-max-length-bytes", RELEASE_0_2),
     ("x-max-priority", RELEASE_0_2),
+    ("x-max-unacked", RELEASE_0_4),
     ("x-max-weight", RELEASE_0_2),
     ("x-member-placement-tag", RELEASE_0_2),
     ("x-menzil-message-ids", RELEASE_0_2),

@@ -6,7 +6,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
 use super::error::{PolicyError, describe_value};
-use super::keys::{KEYS_VALIDATED_LAST, PolicyKey, is_federation_key};
+use super::keys::{DELIVERY_RATE, KEYS_VALIDATED_LAST, MAX_UNACKED, PolicyKey, is_federation_key};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::ErlangTerm;
 
@@ -47,6 +47,7 @@ impl PolicyRequest<'_> {
         let definition = self.check_definition();
         match (name, priority, pattern, apply_to, definition) {
             (Ok(name), Ok(priority), Ok(pattern), Ok(apply_to), Ok(definition)) => {
+                check_delivery_controls(apply_to, &definition).map_err(|error| vec![error])?;
                 Ok(PolicyDefinition {
                     name,
                     is_operator: self.is_operator,
@@ -260,4 +261,18 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError>
         )),
         _ => Ok(()),
     }
+}
+
+/// Refuses a delivery control in a policy that can match only objects that do not support it.
+fn check_delivery_controls(apply_to: ApplyTo, definition: &Table) -> Result<(), PolicyError> {
+    if !matches!(apply_to, ApplyTo::Streams | ApplyTo::Exchanges) {
+        return Ok(());
+    }
+    for key in [DELIVERY_RATE, MAX_UNACKED] {
+        if definition.find(key.as_bytes()).is_some() {
+            let text = format!("{key} applies only to classic and quorum queues");
+            return Err(PolicyError::new(text.clone(), text));
+        }
+    }
+    Ok(())
 }

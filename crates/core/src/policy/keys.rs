@@ -8,8 +8,8 @@ use menzil_model::{Name, Value};
 
 use super::ObjectKind;
 use crate::arguments::{as_string, interval_to_milliseconds, parse_duration_value};
-use crate::feature_level::{self, RELEASE_0_2, RELEASE_0_3, Unsupported};
-use crate::queue::{Overflow, RequestedSettings, RetryKind};
+use crate::feature_level::{self, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, Unsupported};
+use crate::queue::{DeliveryRate, Overflow, RequestedSettings, RetryKind};
 
 /// A policy key and its rules.
 #[derive(Debug)]
@@ -125,6 +125,8 @@ impl PolicyKey {
                 "queue-mode",
                 "queue-master-locator",
                 "delivery-limit",
+                DELIVERY_RATE,
+                MAX_UNACKED,
                 "target-group-size",
             ],
         };
@@ -160,6 +162,8 @@ impl PolicyKey {
                 let limit = value.as_integer();
                 requested.delivery_limit = limit.and_then(|limit| i64::try_from(limit).ok());
             }
+            DELIVERY_RATE => requested.delivery_rate = DeliveryRate::parse(value),
+            MAX_UNACKED => requested.unacked_max = as_unsigned(value),
             "queue-mode" => requested.is_lazy = as_string(value) == Some(b"lazy"),
             "overflow" => requested.overflow = as_string(value).and_then(Overflow::from_name),
             "delayed-retry-type" => {
@@ -200,10 +204,11 @@ fn as_unsigned(value: Value<'_>) -> Option<u64> {
     u64::try_from(value.as_integer()?).ok()
 }
 
-/// Returns an integer value, or an interval such as `7D` in milliseconds.
+/// Returns an integer value, an interval such as `7D` in milliseconds, or a rate per hour.
 fn numeric_value(value: Value<'_>) -> Option<i128> {
     let interval = || parse_duration_value(value).map(i128::from);
-    value.as_integer().or_else(interval)
+    let rate = || DeliveryRate::parse(value).map(|rate| i128::from(rate.per_hour()));
+    value.as_integer().or_else(interval).or_else(rate)
 }
 
 fn is_valid_name(value: Value<'_>) -> bool {
@@ -247,6 +252,10 @@ pub(super) const KEYS_VALIDATED_LAST: &[&str] = &[
 pub(crate) const RETAIN_MESSAGES: &str = "retain-messages";
 pub(crate) const RETAIN_BYTES: &str = "retain-bytes";
 pub(crate) const RETAIN_AGE: &str = "retain-age";
+
+/// The keys that limit the deliveries of a queue.
+pub(super) const DELIVERY_RATE: &str = "delivery-rate";
+pub(super) const MAX_UNACKED: &str = "max-unacked";
 
 /// The key that makes a policy inherit unset keys from the next matching policy.
 pub(super) const LAYERED_KEY: &str = "layered";
@@ -464,6 +473,24 @@ pub(super) static KEYS: &[PolicyKey] = {
             expected: "an integer (-1 for no limit)",
             operator_merge_rule: Some(StricterLimit),
             argument_merge_rule: StricterLimit,
+        },
+        PolicyKey {
+            name: DELIVERY_RATE,
+            feature_level: RELEASE_0_4,
+            accepts: |value| DeliveryRate::parse(value).is_some(),
+            rabbitmq_error: "is not a valid delivery rate: must be a count per s, m or h, such as 50/s or 100/m",
+            expected: DeliveryRate::EXPECTED,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
+        },
+        PolicyKey {
+            name: MAX_UNACKED,
+            feature_level: RELEASE_0_4,
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid max-unacked value: must be a positive integer, such as 10",
+            expected: "a positive integer, such as 10",
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Lower,
         },
         PolicyKey {
             name: "max-age",

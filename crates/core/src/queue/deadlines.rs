@@ -30,6 +30,7 @@ impl Queue {
     pub(crate) fn needs_timer(&self) -> bool {
         self.timer.is_some()
             || self.settings.expires.is_some()
+            || self.has_controls()
             || self.next_expiry().is_some()
             || self.role.retention_state().is_some()
             || self.holds_delayed_messages()
@@ -88,17 +89,18 @@ impl Queue {
         Some(arrived_at.saturating_add(retained.retention.age_max?))
     }
 
+    /// Returns when `x-expires` deletes the queue, or `None` while it is in use or paused.
+    #[inline]
+    pub(crate) fn queue_expiry(&self) -> Option<u64> {
+        let period = self.settings.expires?;
+        let is_unused = self.consumers.has_no_consumers()
+            && self.role.shared_subscription_filter().is_none()
+            && !self.is_paused();
+        is_unused.then(|| self.unused_since + period)
+    }
+
     /// Returns when the queue's next timer is due.
     pub(crate) fn next_timer_deadline(&self) -> Option<u64> {
-        let queue_expiry = match self.settings.expires {
-            Some(time)
-                if self.consumers.has_no_consumers()
-                    && self.role.shared_subscription_filter().is_none() =>
-            {
-                Some(self.unused_since + time)
-            }
-            _ => None,
-        };
         let (message_expiry, dead_letter_retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
             Some(pending) if pending.remaining_capacity() == 0 => (None, pending.next_retry_at()),
@@ -107,7 +109,8 @@ impl Queue {
         };
 
         let times = [
-            queue_expiry,
+            self.queue_expiry(),
+            self.next_delivery_at(),
             message_expiry,
             dead_letter_retry,
             self.retention_deadline(),

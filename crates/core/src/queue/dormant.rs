@@ -1,11 +1,16 @@
-//! The compact form of an MQTT session that has no messages.
+//! The compact form of an MQTT session that has no messages, or that is offline and has only
+//! messages that are in the journal.
 //!
 //! Invariant: the queue that is rebuilt from the compact form behaves like the one that it
-//! replaced. Only spare capacity, cached routes and the arrival times of past entries are lost.
+//! replaced. Only spare capacity, cached routes and messages, and the arrival times of past entries
+//! are lost.
 //!
 //! Most counters and times of such a *dormant* session are 0, so only the nonzero values are
 //! stored. `Queue::visit_saved_fields` visits all of these fields in a fixed order, both to save
 //! and to restore them.
+
+mod entries;
+mod publish;
 
 use std::sync::Arc;
 
@@ -14,6 +19,7 @@ use menzil_model::fact::{QueueDefinition, Will};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, QueueId, Table};
 
+use self::entries::{DormantEntries, ENTRIES_MAX};
 use super::{Queue, Settings};
 use crate::memory::IndexMemoryBudget;
 use crate::mqtt::{
@@ -21,31 +27,89 @@ use crate::mqtt::{
 };
 use crate::statistics::DeliveryCounters;
 
-/// An MQTT session without messages, in place of its [`Queue`] and [`Session`].
+/// An idle MQTT session, in place of its [`Queue`] and [`Session`].
 #[derive(Debug)]
 pub(crate) struct DormantSession {
     pub(crate) id: QueueId,
-    durable: bool,
+    pub(crate) durable: bool,
     client_id: Bytes,
     pub(crate) user: Name,
-    rights: Option<Arc<TopicRights>>,
+    pub(crate) rights: Option<Arc<TopicRights>>,
     will: Option<Box<Will>>,
-    exchange: Option<Name>,
-    pub(crate) connection: Option<SessionConnection>,
+    pub(crate) exchange: Option<Name>,
+    client: Client,
     pub(crate) subscriptions: Subscriptions,
-    settings: Arc<Settings>,
+    pub(crate) settings: Arc<Settings>,
     /// The position and the value, as varints, of each number of the queue that is not 0.
     saved_fields: Box<[u8]>,
 }
 
-impl DormantSession {
-    /// Takes over the state of an idle session, whose queue the caller then drops. Returns `None`,
-    /// having changed nothing, for any other queue.
-    pub(super) fn take_from(queue: &mut Queue) -> Option<Self> {
-        if !queue.is_idle_session() {
-            return None;
-        }
+/// The state that depends on whether the client of a dormant session is connected.
+#[derive(Debug)]
+enum Client {
+    Connected(SessionConnection),
+    Offline {
+        /// The queue's `next_sequence`, including the appended entries.
+        next_sequence: u64,
+        entries: Option<Box<DormantEntries>>,
+    },
+}
 
+/// The number and the sizes of the messages that wait in a dormant session.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DormantBacklog {
+    pub(crate) count: u64,
+    pub(crate) body_bytes: u64,
+    pub(crate) total_bytes: u64,
+}
+
+impl DormantSession {
+    pub(crate) fn client_id(&self) -> &Bytes {
+        &self.client_id
+    }
+
+    pub(crate) fn backlog(&self) -> DormantBacklog {
+        self.entries()
+            .map(DormantEntries::backlog)
+            .unwrap_or_default()
+    }
+
+    /// Returns the number of waiting messages that were delivered before.
+    pub(crate) fn redelivered_count(&self) -> u64 {
+        self.entries()
+            .map_or(0, |entries| entries.redelivered_count.into())
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(self.client, Client::Connected(_))
+    }
+
+    fn entries(&self) -> Option<&DormantEntries> {
+        match &self.client {
+            Client::Connected(_) => None,
+            Client::Offline { entries, .. } => entries.as_deref(),
+        }
+    }
+
+    /// Checks the values that are read without a rebuild against the rebuilt queue; for tests.
+    pub(super) fn check_invariants(&self, queue: &Queue) {
+        let backlog = self.backlog();
+        assert_eq!(backlog.count, queue.index.len());
+        assert_eq!(backlog.body_bytes, queue.index.ready_bytes());
+        assert_eq!(backlog.total_bytes, queue.index.ready_total_bytes());
+        assert!(queue.index.all_items().all(|item| item.durable));
+        assert_eq!(
+            self.redelivered_count(),
+            queue.index.handoff_entries().count() as u64
+        );
+        if let Client::Offline { next_sequence, .. } = self.client {
+            assert_eq!(next_sequence, queue.next_sequence);
+        }
+    }
+
+    /// Takes over the state of an idle session, whose queue the caller then drops. It must satisfy
+    /// [`Queue::is_idle_session`].
+    pub(super) fn take_from(queue: &mut Queue) -> Option<Self> {
         let mut saved_fields = Vec::with_capacity(128);
         let mut position = 0;
         queue.visit_saved_fields(&mut |number| {
@@ -56,6 +120,13 @@ impl DormantSession {
             position += 1;
         });
 
+        let client = match queue.role.session()?.connection {
+            Some(connection) => Client::Connected(connection),
+            None => Client::Offline {
+                next_sequence: queue.next_sequence,
+                entries: DormantEntries::take_from(queue),
+            },
+        };
         let session = queue.role.session_mut()?;
         Some(Self {
             id: queue.definition.id,
@@ -65,7 +136,7 @@ impl DormantSession {
             rights: session.rights.take(),
             will: session.state.will.take(),
             exchange: session.state.exchange.take(),
-            connection: session.connection,
+            client,
             subscriptions: std::mem::take(&mut session.subscriptions),
             settings: Arc::clone(&queue.settings),
             saved_fields: saved_fields.as_slice().into(),
@@ -78,7 +149,9 @@ impl DormantSession {
         session.rights.clone_from(&self.rights);
         session.state.will.clone_from(&self.will);
         session.state.exchange.clone_from(&self.exchange);
-        session.connection = self.connection;
+        if let Client::Connected(connection) = self.client {
+            session.connection = Some(connection);
+        }
         session.subscriptions = self.subscriptions.clone();
 
         let definition = QueueDefinition {
@@ -104,6 +177,9 @@ impl DormantSession {
             }
             position += 1;
         });
+        if let Some(entries) = self.entries() {
+            entries.restore(&mut queue);
+        }
         queue
     }
 
@@ -113,7 +189,7 @@ impl DormantSession {
             &self.client_id,
             &self.subscriptions,
             self.will.as_deref(),
-        )
+        ) + self.entries().map_or(0, DormantEntries::checkpoint_bytes)
     }
 }
 
@@ -143,7 +219,7 @@ impl Queue {
             settings: _,
             unused_since: _,
             commit_wait: _,
-            // These describe past entries.
+            // These are kept only if there are entries.
             arrival_second: _,
             arrivals: _,
             // These never change in a session.
@@ -151,14 +227,22 @@ impl Queue {
             default_class: _,
             owner: _,
             has_exclusive_consumer: _,
+            controls: _,
             lag: _,
         } = self;
         let Some(session) = role.session() else {
             return false;
         };
+        let can_keep_entries = || {
+            index.len() <= ENTRIES_MAX
+                && index
+                    .head()
+                    .is_some_and(|head| session.can_be_dormant_with_entries(head.sequence))
+                && index.can_be_saved()
+        };
         session.is_idle()
             && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
-            && index.len() == 0
+            && (index.len() == 0 || can_keep_entries())
             && !index.is_reading_from_disk()
             && consumers.has_no_consumers()
             && message_groups.is_none()
@@ -230,7 +314,7 @@ mod tests {
             rights: None,
             will: None,
             exchange: Some("exchange".into()),
-            connection: Some(SessionConnection {
+            client: Client::Connected(SessionConnection {
                 connection: ConnectionId(5),
                 slot: SlotIndex::from_position(2),
                 receive_max: 20,

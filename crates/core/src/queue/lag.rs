@@ -36,15 +36,16 @@ impl ConsumerLag {
 }
 
 impl Queue {
-    /// Updates the queue's consumer lag after a dispatch. Waiting for the disk does not count as
-    /// consumer lag.
+    /// Updates the queue's consumer lag after a dispatch. Waiting for the disk or for a delivery
+    /// control does not count as consumer lag.
     #[inline]
     pub(crate) fn update_consumer_lag(&mut self, now: u64) {
         let is_waiting = !self.consumers.has_no_consumers()
             && matches!(
                 self.index.head_with_load_state(),
                 Some((_, MessageLoadState::InMemory | MessageLoadState::OnDisk))
-            );
+            )
+            && self.allows_delivery();
         let was_waiting = self.lag.as_deref().is_some_and(|lag| lag.is_waiting);
         if is_waiting != was_waiting {
             self.lag.get_or_insert_default().toggle_waiting_state(now);

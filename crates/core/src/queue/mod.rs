@@ -13,6 +13,7 @@ mod consume_arguments;
 mod consumer_id;
 mod consumer_list;
 mod content_memory;
+mod controls;
 mod counters;
 mod dead_letters;
 mod deadlines;
@@ -28,6 +29,7 @@ mod limits;
 mod order;
 mod packed_page;
 mod page;
+mod rate;
 mod releases;
 mod requeuing;
 mod role;
@@ -53,6 +55,7 @@ use crate::mqtt::Session;
 use crate::statistics::DeliveryCounters;
 use commit_wait::DeliveryCommitWait;
 use content_memory::QueueMemory;
+use controls::DeliveryControls;
 use role::RetentionState;
 use settle_batch::append_to_ranges_by_key;
 use watermarks::DeliveryWatermarks;
@@ -65,6 +68,8 @@ pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::MessageMemory;
+pub use controls::DeliveryControl;
+pub(crate) use controls::PauseChange;
 pub use counters::QueueCounters;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
 pub(crate) use deduplication_key::deduplication_key_of;
@@ -86,6 +91,7 @@ pub(crate) use order::{
 };
 pub(crate) use packed_page::EncodedIndexPage;
 pub(crate) use page::{IndexPage, IndexPageContent};
+pub use rate::DeliveryRate;
 pub(crate) use releases::{JournalReferencesToRelease, RemovedEntryCounter};
 pub(crate) use requeuing::{DeferredRequeue, DeferredRequeues};
 pub(crate) use role::QueueRole;
@@ -95,7 +101,7 @@ pub(crate) use settings::{
 };
 pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges, single_range};
 pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
-pub(crate) use table::QueueTable;
+pub(crate) use table::{QueueTable, StoredQueue};
 pub(crate) use wait_lists::RefusedMessageLists;
 
 /// A queue with its entries, consumers and settings.
@@ -126,6 +132,8 @@ pub(crate) struct Queue {
     arrival_second: u32,
     pub(crate) index: QueueIndex,
     pub(crate) delivery_counters: DeliveryCounters,
+    /// `Some` if the queue is paused, or has `delivery-rate` or `max-unacked`.
+    controls: Option<Box<DeliveryControls>>,
     /// The number of entries that were recovered at process start. `counters.entered` does not
     /// include them.
     pub(crate) entries_at_start: u64,
@@ -177,7 +185,8 @@ impl Queue {
             QueueRole::Classic
         };
         Self {
-            index: QueueIndex::new(page_entries, definition.durable, page_budget),
+            index: QueueIndex::new(page_entries, definition.durable, page_budget)
+                .for_queue(definition.id),
             definition,
             memory: QueueMemory::default(),
             next_sequence: 1,
@@ -202,6 +211,7 @@ impl Queue {
             refused_messages: None,
             unused_since: 0,
             delivery_counters: DeliveryCounters::default(),
+            controls: DeliveryControls::for_settings(&settings),
             entries_at_start: 0,
             timer: None,
             counters: QueueCounters::default(),
@@ -342,6 +352,7 @@ impl Queue {
     /// redelivered.
     pub(crate) fn finish_recovery(&mut self, now: u64) {
         self.unused_since = now;
+        self.restart_delivery_schedule(now);
         // If a stream was truncated completely, the journal records of its messages may be gone, so
         // continue numbering from its first offset.
         if let Some(first) = self.role.stream().map(|stream| stream.first_offset) {
@@ -375,6 +386,12 @@ impl Queue {
         let session = self.role.session();
         !self.consumers.has_no_consumers()
             || session.is_some_and(|session| session.connection.is_some())
+    }
+
+    /// Whether settling any delivery can allow another, even to a different consumer.
+    #[inline]
+    pub(crate) fn waits_for_settlements(&self) -> bool {
+        self.message_groups.is_some() || self.has_controls()
     }
 
     /// Whether the queue survives a restart.

@@ -7,6 +7,7 @@ mod tests;
 
 use menzil_model::{Name, Table, Value};
 
+use super::rate::DeliveryRate;
 use crate::api::Refusal;
 
 pub(crate) use requested::RequestedSettings;
@@ -141,12 +142,20 @@ pub(crate) struct Settings {
     pub(crate) deduplication: Option<Box<Deduplication>>,
     /// `x-group-header`: messages with the same value go to one consumer at a time, in order.
     pub(crate) group_header: Option<Name>,
+    /// `x-delivery-rate`, for all consumers together.
+    pub(crate) delivery_rate: Option<DeliveryRate>,
+    /// `x-max-unacked`: the most unacknowledged deliveries of all consumers together.
+    pub(crate) unacked_max: Option<u64>,
 }
 
 impl Settings {
     /// Whether every message is written to the journal, whatever its delivery mode.
     pub(crate) fn persists_all_messages(&self) -> bool {
         self.is_quorum || self.stream.is_some()
+    }
+
+    pub(crate) fn limits_deliveries(&self) -> bool {
+        self.delivery_rate.is_some() || self.unacked_max.is_some()
     }
 
     /// Whether this count or size of ready entries exceeds a length limit.
@@ -208,6 +217,8 @@ const COMPARED_QUORUM_ARGUMENTS: &[&str] = &[
     "x-deduplication-size",
     "x-deduplication-age",
     "x-group-header",
+    "x-delivery-rate",
+    "x-max-unacked",
 ];
 
 const COMPARED_CLASSIC_ARGUMENTS: &[&str] = &[
@@ -236,6 +247,8 @@ const COMPARED_CLASSIC_ARGUMENTS: &[&str] = &[
     "x-deduplication-size",
     "x-deduplication-age",
     "x-group-header",
+    "x-delivery-rate",
+    "x-max-unacked",
 ];
 
 impl Settings {

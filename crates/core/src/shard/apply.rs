@@ -22,7 +22,7 @@ use super::session::deleted_users;
 use super::{NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
-use crate::queue::{Queue, RemovedEntryCounter, single_range};
+use crate::queue::{PauseChange, Queue, RemovedEntryCounter, single_range};
 use crate::statistics::Counters;
 
 impl Shard {
@@ -215,6 +215,9 @@ impl Shard {
         if resume::is_resume_section(section) {
             return self.apply_resume_fact(value.unwrap_or_default());
         }
+        if let Some(change) = PauseChange::from_metadata(section, key, value) {
+            return self.apply_pause_change(change);
+        }
         self.audit.apply(section, key, value);
         self.lockout.apply(section, key, value);
         if age::is_arrival_times_section(section) {
@@ -361,7 +364,7 @@ impl Queues {
             return false;
         };
         queue.settle_in_message_group(sequence);
-        let may_unblock_group = queue.message_groups.is_some();
+        let may_allow_delivery = queue.waits_for_settlements();
         match reason {
             RemovalReason::Acknowledged => {
                 queue.counters.acknowledged += 1;
@@ -381,7 +384,7 @@ impl Queues {
             }
         }
 
-        if may_unblock_group {
+        if may_allow_delivery {
             self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
         }
         durable

@@ -26,7 +26,9 @@ use super::{Queues, Shard};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock};
-use crate::queue::{ArrivalTimes, DeduplicationSnapshot, IndexPageContent, Queue, QueueItem};
+use crate::queue::{
+    ArrivalTimes, DeduplicationSnapshot, IndexPageContent, PauseChange, Queue, QueueItem,
+};
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
@@ -101,6 +103,7 @@ struct QueueSnapshot {
     session: Option<SessionSnapshot>,
     annotations: BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
+    is_paused: bool,
 }
 
 impl Frozen {
@@ -213,6 +216,7 @@ impl QueueSnapshot {
         };
         Some(Self {
             definition: queue.definition.clone(),
+            is_paused: queue.is_paused(),
             next: Sequence(queue.next_sequence),
             watermarks: queue.watermarks.journaled_watermarks().collect(),
             pages,
@@ -249,6 +253,9 @@ impl QueueSnapshot {
             None => sink(&Fact::QueueDeclared(self.definition)),
         }
 
+        if self.is_paused {
+            sink(&PauseChange::paused(queue).to_fact());
+        }
         write_sequences(queue, self.next, self.watermarks, sink);
         write_entries(queue, &self.pages, &self.decoded, page_entries, sink);
         if let Some(entries) = self.packed_tail.pack().and_then(drop_paged_out_entries) {
@@ -352,8 +359,8 @@ impl Shard {
         self.build_snapshot(
             self.queues
                 .by_id
-                .values()
-                .map(QueueSnapshot::from_queue)
+                .iter_with_copies(|_| true)
+                .map(|queue| QueueSnapshot::from_queue(&queue))
                 .collect(),
         )
     }
@@ -429,7 +436,11 @@ impl Shard {
     /// after recovery, before [`Shard::start`]; from then on, the shard updates them as entries
     /// come and go.
     pub fn for_each_reference(&self, visit: &mut dyn FnMut(u64, u64, u32)) {
-        for queue in self.queues.by_id.values() {
+        for queue in self
+            .queues
+            .by_id
+            .iter_with_copies(|session| session.backlog().count > 0)
+        {
             queue
                 .index
                 .for_each_journal_reference(&mut |first, count| visit(first, count, 1));
@@ -456,7 +467,7 @@ impl Shard {
     /// Records exactly how far a queue has delivered. Normally the journal's delivery watermarks
     /// run ahead of the deliveries, and a restart flags every entry below them as redelivered.
     pub(crate) fn journal_delivery_watermarks(&mut self, id: QueueId, log: &mut dyn Log) {
-        let Some(queue) = self.queues.by_id.get(&id) else {
+        let Some(queue) = self.queues.by_id.get_or_copy(&id) else {
             return;
         };
         if !queue.definition.durable {

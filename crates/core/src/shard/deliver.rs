@@ -2,7 +2,7 @@
 //!
 //! This module chooses a consumer for the head of a queue, and `target` sends the delivery.
 //! `consume` and `get` handle the requests for messages. `settle`, `requeue` and `ack_timeout`
-//! handle what follows a delivery.
+//! handle what follows a delivery. `pause` and `unacked_memory` stop deliveries.
 //!
 //! An *entry* is a message's place in a queue. A connection's *credit* is the number of bytes that
 //! deliveries may still add to its send buffer. A queue's *delivery watermark* is a sequence in the
@@ -14,10 +14,12 @@ pub(crate) mod consume;
 pub(crate) mod fairness;
 pub(crate) mod get;
 pub(crate) mod message_groups;
+pub(crate) mod pause;
 pub(crate) mod requeue;
 mod run;
 pub(crate) mod settle;
 mod target;
+pub(crate) mod unacked_memory;
 
 use std::sync::Arc;
 
@@ -217,6 +219,7 @@ impl Shard {
             groups.record_delivery(sequence, group, None);
         }
         queue.count_delivery(&item, &mut self.queues.counters);
+        queue.charge_delivery_rate(cx.now);
         Some(TakenEntry {
             item,
             after: queue.record_delivery(&item),
@@ -296,6 +299,9 @@ impl Dispatcher<'_> {
                 return reason;
             }
 
+            if !queue.allows_delivery() {
+                return DispatchStopReason::CannotDeliver;
+            }
             let lookup = self.clients.consumer_lookup();
             let Some(AvailableConsumer {
                 position,
@@ -313,7 +319,10 @@ impl Dispatcher<'_> {
             }
 
             queue.consumers.advance_round_robin_past(position);
-            let is_only_consumer = queue.consumers.eligible_consumers().len() == 1;
+            queue.charge_delivery_rate(cx.now);
+            // Delivery controls are checked again before each delivery.
+            let delivers_repeatedly =
+                queue.consumers.eligible_consumers().len() == 1 && !queue.has_controls();
             let Some(mut target) = DeliveryTarget::find(
                 recipient,
                 &mut self.clients.consumers,
@@ -336,11 +345,11 @@ impl Dispatcher<'_> {
             loop {
                 // Try the fast path first, which delivers several consecutive entries at once.
                 let has_sent_run =
-                    is_only_consumer && target.deliver_run(cx, queue, slot, &mut shard);
+                    delivers_repeatedly && target.deliver_run(cx, queue, slot, &mut shard);
                 if !has_sent_run {
                     target.deliver_head(cx, queue, slot, &mut shard);
                 }
-                if !is_only_consumer || !target.can_accept_delivery() {
+                if !delivers_repeatedly || !target.can_accept_delivery() {
                     break;
                 }
                 if let Some(stop_reason) = queue.dispatch_stop_reason(cx.now) {
@@ -392,6 +401,7 @@ impl Dispatcher<'_> {
                 settle_batch: &mut self.queues.settle_batch,
             },
         };
+        queue.charge_delivery_rate(cx.now);
         target.send_delivery(cx, queue, queue_ref.slot, &mut shard, item, content);
         true
     }

@@ -13,6 +13,7 @@ pub(crate) mod length_limit;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use menzil_model::fact::Entry;
 use menzil_model::{Message, QueueId};
 
 use self::length_limit::OverLimitQueues;
@@ -132,6 +133,24 @@ impl Queues {
     pub(super) fn schedule_queue(&mut self, queue: QueueId) {
         if let Some(slot) = self.by_id.slot_of(&queue) {
             self.schedule_queue_at_slot(queue, slot);
+        }
+    }
+
+    /// Schedules a queue if it has a delivery control, whose state has changed.
+    pub(super) fn schedule_if_controlled(&mut self, id: QueueId) {
+        if self.by_id.get(&id).is_some_and(Queue::has_controls) {
+            self.schedule_queue(id);
+        }
+    }
+
+    /// Schedules the queue that is about to get this entry, unless it is a session that stays dormant.
+    pub(super) fn schedule_queue_of_new_entry(&mut self, now: u64, entry: &Entry) {
+        let Some(slot) = self.by_id.slot_of(&entry.queue) else {
+            return;
+        };
+        let session = self.by_id.offline_dormant(slot, entry.queue);
+        if !session.is_some_and(|session| session.stays_dormant_with(entry, now)) {
+            self.schedule_queue_at_slot(entry.queue, slot);
         }
     }
 

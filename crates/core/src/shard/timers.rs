@@ -63,7 +63,11 @@ impl Shard {
     /// Whether any recovered message or deduplication key would live longer if the clock went back.
     pub fn depends_on_time(&self) -> bool {
         self.sessions.retained_deadline().is_some()
-            || self.queues.by_id.values().any(queue_depends_on_time)
+            || self
+                .queues
+                .by_id
+                .iter_with_copies(|session| session.backlog().count > 0)
+                .any(|queue| queue_depends_on_time(&queue))
     }
 
     /// Sets how far the shard's clock is ahead of the wall clock. This is separate from the other
@@ -113,6 +117,7 @@ impl Shard {
             .collect();
         for id in due {
             // A queue has one timer for all its deadlines, so each kind of deadline is checked.
+            self.queues.end_delivery_rate_wait(now, id);
             self.handle_session_timer(cx, id);
             self.enforce_stream_age_limit(cx, id);
             let has_expired_entries = self.expire_due_entries(cx, id);
@@ -210,6 +215,15 @@ impl ShardSettings {
 }
 
 impl Queues {
+    fn end_delivery_rate_wait(&mut self, now: u64, id: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id)
+            && queue.has_controls()
+        {
+            queue.advance_delivery_schedule(now);
+            self.schedule_queue(id);
+        }
+    }
+
     fn has_dead_letters_or_retries(&self, id: QueueId) -> bool {
         let queue = self.by_id.get(&id);
         queue.is_some_and(|queue| {
@@ -219,13 +233,10 @@ impl Queues {
 
     /// Whether the queue has been unused for its `x-expires` period.
     fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
-        let Some(queue) = self.by_id.get(&id) else {
-            return false;
-        };
-        let is_unused =
-            queue.consumers.has_no_consumers() && queue.role.shared_subscription_filter().is_none();
-        let has_elapsed = |period: u64| queue.unused_since + period <= now;
-        is_unused && queue.settings.expires.is_some_and(has_elapsed)
+        self.by_id
+            .get(&id)
+            .and_then(Queue::queue_expiry)
+            .is_some_and(|at| at <= now)
     }
 
     /// Updates the queue's deadline in the shard's timers.

@@ -100,6 +100,11 @@ impl Pair {
                 effects.extend(self.world.pass_time(0));
                 self.compare(step, &effects)?;
             }
+            Step::SetPaused { queue, is_paused } => {
+                let mut effects = self.world.set_paused(&format!("q{queue}"), *is_paused);
+                effects.extend(self.world.pass_time(0));
+                self.compare(step, &effects)?;
+            }
             Step::SetPolicy(policy) => {
                 let mut effects = self.set_policy(policy);
                 effects.extend(self.world.pass_time(0));
@@ -466,6 +471,7 @@ impl Pair {
             }
             Step::CancelDelay { .. }
             | Step::SetPolicy(_)
+            | Step::SetPaused { .. }
             | Step::ClearPolicy { .. }
             | Step::Wait { .. }
             | Step::Checkpoint
@@ -583,6 +589,7 @@ pub(crate) fn features() -> Features {
         groups: declares(("x-group-header", Value::LongString(b"group"))),
         failures: declares(("x-delivery-limit", Value::I32(2))),
         priorities: declares(("x-max-priority", Value::U8(3))),
+        controls: false,
         consumer_priorities: single_active,
         single_active,
     }
@@ -645,6 +652,15 @@ fn overflow_name(overflow: Overflow) -> Value<'static> {
     })
 }
 
+fn rate_name(interval: u64) -> Value<'static> {
+    Value::LongString(match interval {
+        1 => b"1000/s",
+        4 => b"900000/h",
+        20 => b"3000/m",
+        _ => panic!("no rate has an interval of {interval} ms"),
+    })
+}
+
 fn strategy_name(at_least_once: bool) -> Value<'static> {
     Value::LongString(if at_least_once {
         b"at-least-once"
@@ -678,6 +694,11 @@ fn declare(queue: u8, durable: bool, of: &Arguments) -> Request {
     number("x-delayed-retry-max", of.retry_max);
     number("x-deduplication-size", of.once.map(|once| once.0));
     number("x-deduplication-age", of.once.map(|once| once.1));
+    number("x-max-unacked", of.unacked_max);
+    fields.extend(
+        of.interval
+            .map(|interval| ("x-delivery-rate", rate_name(interval))),
+    );
     if of.overflow != Overflow::DropHead {
         fields.push(("x-overflow", overflow_name(of.overflow)));
     }

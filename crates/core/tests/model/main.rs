@@ -102,10 +102,21 @@ fn excess_messages_are_dropped_before_the_next_delayed_message_is_routed() {
 
 #[test]
 fn a_virtual_host_matches_the_reference_model() {
+    check_cases(features());
+}
+
+#[test]
+fn delivery_controls_match_the_reference_model() {
+    check_cases(Features {
+        controls: true,
+        ..features()
+    });
+}
+
+fn check_cases(features: Features) {
     let operations = setting("MENZIL_MODEL_OPERATIONS", 8_000);
     let first = setting("MENZIL_MODEL_SEED", 1);
     let cases = operations.div_ceil(CASE as u64);
-    let features = features();
     println!("seed {first}, {operations} operations, {features:?}");
     let followed = (first..first + cases).filter(|seed| check(*seed, features));
     let followed = followed.count() as u64;
@@ -121,6 +132,13 @@ fn a_follower_agrees_with_its_leader() {
     follower::replicated(|| {
         for seed in first..first + cases {
             check(seed, features());
+            check(
+                seed,
+                Features {
+                    controls: true,
+                    ..features()
+                },
+            );
         }
     });
 }

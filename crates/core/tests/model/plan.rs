@@ -104,6 +104,9 @@ pub(crate) struct Dead {
 /// The arguments of a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Arguments {
+    /// The milliseconds between deliveries that `delivery-rate` sets.
+    pub(crate) interval: Option<u64>,
+    pub(crate) unacked_max: Option<u64>,
     pub(crate) length: Option<u64>,
     pub(crate) bytes: Option<u64>,
     pub(crate) overflow: Overflow,
@@ -149,6 +152,9 @@ pub(crate) struct Policy {
 /// The definition of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Definition {
+    /// The milliseconds between deliveries that `delivery-rate` sets.
+    pub(crate) interval: Option<u64>,
+    pub(crate) unacked_max: Option<u64>,
     pub(crate) length: Option<u64>,
     pub(crate) bytes: Option<u64>,
     pub(crate) overflow: Option<Overflow>,
@@ -222,6 +228,8 @@ pub(crate) struct Features {
     pub(crate) dead_letters: bool,
     pub(crate) groups: bool,
     pub(crate) failures: bool,
+    /// Pauses, `delivery-rate` and `max-unacked`.
+    pub(crate) controls: bool,
 }
 
 impl Arguments {
@@ -272,6 +280,8 @@ impl Arguments {
             single_active: features.single_active && random.one_in(4),
             once: random.some(4, &[(1, 100), (3, 10), (100, 1000)]),
             dead: None,
+            interval: None,
+            unacked_max: None,
             groups: features.groups && random.one_in(3),
             failures: features
                 .failures
@@ -415,6 +425,10 @@ pub(crate) enum Step {
     CancelDelay {
         nth: u64,
     },
+    SetPaused {
+        queue: u8,
+        is_paused: bool,
+    },
     SetPolicy(Policy),
     ClearPolicy {
         name: u8,
@@ -436,7 +450,36 @@ pub(crate) const CHANNELS: u16 = 4;
 
 pub(crate) fn plan(seed: u64, steps: usize, features: Features) -> Vec<Step> {
     let mut random = Random(seed);
-    (0..steps).map(|_| step(&mut random, features)).collect()
+    let mut plan: Vec<_> = (0..steps).map(|_| step(&mut random, features)).collect();
+    if features.controls {
+        for step in &mut plan {
+            add_controls(&mut random, step);
+        }
+    }
+    plan
+}
+
+/// Gives some queues and policies limits on deliveries, and replaces some steps with pauses.
+fn add_controls(random: &mut Random, step: &mut Step) {
+    let interval = random.some(2, &[1, 4, 20]);
+    let unacked_max = random.some(2, &[1, 2, 4]);
+    match step {
+        Step::Declare { arguments, .. } => {
+            arguments.interval = interval;
+            arguments.unacked_max = unacked_max;
+        }
+        Step::SetPolicy(policy) => {
+            policy.says.interval = interval;
+            policy.says.unacked_max = unacked_max;
+        }
+        _ if random.one_in(15) => {
+            *step = Step::SetPaused {
+                queue: random.below(QUEUES.into()) as u8,
+                is_paused: random.one_in(3),
+            };
+        }
+        _ => {}
+    }
 }
 
 fn step(random: &mut Random, features: Features) -> Step {

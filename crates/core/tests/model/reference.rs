@@ -3,6 +3,7 @@
 //! The model checks the shard's output delivery by delivery. Where the shard has a choice, such as
 //! which of several eligible consumers is next, the model accepts any permitted result.
 
+mod controls;
 mod delays;
 mod letter;
 mod policies;
@@ -90,6 +91,9 @@ pub(crate) struct Queue {
     /// Deduplication keys, each with its time and whether it is durable.
     seen: Vec<(u8, u64, bool)>,
     used_at: u64,
+    is_paused: bool,
+    /// When the last delivery was due according to the rate.
+    last_due: u64,
     dying: VecDeque<(Entry, Reason)>,
     /// Dead letters that no queue accepts yet.
     stuck: Vec<(Entry, Reason)>,
@@ -237,7 +241,9 @@ impl Host {
             Step::Delete { queue } | Step::Purge { queue } | Step::Get { queue, .. } => {
                 is_there(queue)
             }
-            Step::Bind { queue, .. } | Step::Unbind { queue, .. } => is_there(queue),
+            Step::Bind { queue, .. }
+            | Step::Unbind { queue, .. }
+            | Step::SetPaused { queue, .. } => is_there(queue),
             Step::Consume { queue, tag, .. } => {
                 let is_known = |one: &Consumer| one.tag == tag.to_string();
                 is_there(queue)
@@ -371,6 +377,8 @@ impl Host {
                     active: None,
                     seen: Vec::new(),
                     used_at: self.now,
+                    is_paused: false,
+                    last_due: 0,
                     dying: VecDeque::new(),
                     stuck: Vec::new(),
                 };
@@ -523,6 +531,15 @@ impl Host {
             Step::ClearPolicy { name, is_operator } => {
                 self.policies = self.without_policy(*name, *is_operator).policies;
                 self.apply_policies();
+                Ok(())
+            }
+            Step::SetPaused { queue, is_paused } => {
+                let now = self.now;
+                let queue = self.queue(*queue);
+                if queue.is_paused != *is_paused {
+                    queue.is_paused = *is_paused;
+                    queue.used_at = now;
+                }
                 Ok(())
             }
             Step::Checkpoint => Ok(()),
@@ -699,6 +716,7 @@ impl Host {
             .filter(|one| queue.may_be_active(one))
             .map(room)
             .fold(0, u64::saturating_add)
+            .min(queue.allowance(self.now))
     }
 
     fn room_of_channel(&self, channel: u16) -> u64 {
@@ -809,11 +827,15 @@ impl Host {
         let now = self.now;
         let of = self.queue(queue);
         of.used_at = now;
+        if of.allowance(now) == 0 {
+            return self.said(channel, "GetEmpty");
+        }
         let free = of.ready.iter().find(|(_, entry)| of.held(entry).is_none());
         let Some(place) = free.map(|(place, _)| *place) else {
             return self.said(channel, "GetEmpty");
         };
         let mut entry = of.ready.remove(&place).unwrap();
+        of.charge_rate(now);
         let left = of.ready.len() as u64;
         let number = of.number;
         let state = self.channel(channel);
@@ -1011,7 +1033,9 @@ impl Host {
         let now = self.now;
         let ended = |queue: &Queue| {
             let lease = queue.settings.expires;
-            queue.consumers.is_empty() && lease.is_some_and(|time| queue.used_at + time <= now)
+            !queue.is_paused
+                && queue.consumers.is_empty()
+                && lease.is_some_and(|time| queue.used_at + time <= now)
         };
         self.queues
             .iter()
@@ -1085,7 +1109,9 @@ impl Host {
     /// Whether the consumer can accept another message.
     fn has_room(&self, queue: &Queue, one: &Consumer) -> bool {
         let own = one.prefetch == 0 || one.unsettled < one.prefetch.into();
-        own && self.room_of_channel(one.channel) > 0 && queue.may_be_active(one)
+        own && self.room_of_channel(one.channel) > 0
+            && queue.may_be_active(one)
+            && queue.allowance(self.now) > 0
     }
 
     /// Returns the consumers eligible for the entry: those of the highest priority with free
@@ -1188,6 +1214,7 @@ impl Host {
             .map(|place| queue.ready.remove(place).unwrap())
             .collect();
         let mut entry = queue.ready.remove(&place).unwrap();
+        queue.charge_rate(now);
         if !no_ack {
             entry.redelivered = Some(true);
             entry.holder = Some(chosen);
@@ -1234,6 +1261,7 @@ impl Host {
             }
             queue.consumers.clear();
             queue.active = None;
+            queue.last_due = now;
             queue.seen.retain(|one| one.2);
             queue.used_at = now;
         }
@@ -1308,6 +1336,7 @@ impl Host {
         self.queues
             .iter()
             .filter(|(_, queue)| !queue.arguments.single_active)
+            .filter(|(_, queue)| queue.allowance(self.now) > 0 && queue.settings.interval.is_none())
             .map(|(id, _)| *id)
             .collect()
     }

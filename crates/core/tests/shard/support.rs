@@ -741,6 +741,22 @@ impl World {
         )
     }
 
+    pub(crate) fn set_paused(&mut self, queue: &str, is_paused: bool) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        self.shard
+            .set_queue_paused(
+                self.now,
+                queue.as_bytes(),
+                is_paused,
+                &mut self.log,
+                &mut effects,
+            )
+            .unwrap();
+        self.shard.finish(&mut self.log);
+        self.shard.check_invariants();
+        self.answered(effects)
+    }
+
     pub(crate) fn confirm_select(&mut self) {
         let seen = self.request(key(1, 1), Request::ConfirmSelect { nowait: false });
         assert_eq!(seen, [Seen::Reply(Reply::ConfirmSelectOk)]);

@@ -1,4 +1,4 @@
-//! Commands that purge, delete and replay queues, close connections, and export and import
+//! Commands that pause, purge, delete and replay queues, close connections, and export and import
 //! definitions.
 //!
 //! A *replay* republishes the unroutable or dead-lettered messages that a queue has collected. Its
@@ -26,6 +26,14 @@ use crate::output_file::{is_descriptor, write_file};
 pub(crate) enum Verb {
     /// Delete the ready messages of a queue
     PurgeQueue { queue: String },
+    /// Stop the deliveries of a queue
+    ///
+    /// Publishing continues, and consumers stay connected. The pause survives
+    /// restarts. A message TTL or a length limit still removes messages.
+    #[command(verbatim_doc_comment)]
+    PauseQueue { queue: String },
+    /// Resume a paused queue
+    ResumeQueue { queue: String },
     /// Delete a queue
     ///
     /// Unacknowledged messages and delayed retries are deleted with their queue. An
@@ -160,6 +168,8 @@ impl Verb {
         let Context { client, output, .. } = context;
         let vhost = context.vhost();
         match self {
+            Self::PauseQueue { queue } => pause_or_resume(context, &queue, "pause", "Pausing"),
+            Self::ResumeQueue { queue } => pause_or_resume(context, &queue, "resume", "Resuming"),
             Self::PurgeQueue { queue } => {
                 let subject = context.describe_object("queue", &queue);
                 output.print_banner(&format!("Purging {subject}"));
@@ -240,6 +250,33 @@ impl Verb {
             Self::ImportDefinitions { file, .. } => import(context, &file),
         }
     }
+}
+
+fn pause_or_resume(
+    context: &Context,
+    queue: &str,
+    action: &str,
+    banner: &str,
+) -> Result<(), Error> {
+    let client = &context.client;
+    let subject = context.describe_object("queue", queue);
+    context.output.print_banner(&format!("{banner} {subject}"));
+    let path = encode_path(&["queues", context.vhost(), queue, action]);
+    let response = client.send(client.request("PUT", &path), &[]);
+    if response
+        .as_ref()
+        .is_err_and(|error| error.status == Some(404))
+        && client.needs_upgrade()
+    {
+        return Err(
+            Exit::Unavailable.with_message("this command needs release 0.4.0 on every node")
+        );
+    }
+    let response = response.or_not_found(Exit::Data, &subject)?;
+    for warning in array_items(field(&response, "warnings")) {
+        print_warning(&format!("menzil: warning: {}", value_text(warning)));
+    }
+    Ok(())
 }
 
 /// Closes up to `count_max` of the connections that `route` lists, and pauses after each one.

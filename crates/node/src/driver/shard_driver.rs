@@ -5,6 +5,8 @@
 mod access;
 mod audit;
 mod batch;
+mod blocks;
+mod controls;
 mod detached;
 mod ingest;
 mod link_admission;
@@ -38,6 +40,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::batch::{Batch, FlushList};
+pub use self::blocks::BlockReport;
 pub use self::link_admission::LinkAdmission;
 use self::lock::TimedMutex;
 pub use self::moves::AdmissionGuard;
@@ -58,6 +61,7 @@ pub struct ShardDriver {
     pub commit_progress: ShardCommitProgress,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
+    blocks: blocks::BlockState,
     detachments: detached::Detachments,
     /// Each client that is entering the shard holds a read guard in its [`AdmissionGuard`]. A
     /// change of leader takes the write lock to wait for these clients.
@@ -148,6 +152,7 @@ impl ShardDriver {
                 null_log: None,
             }),
             is_deleted: AtomicBool::new(false),
+            blocks: blocks::BlockState::default(),
             detachments: detached::Detachments::default(),
             admissions: Arc::default(),
             requests: Arc::default(),

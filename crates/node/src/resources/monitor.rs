@@ -2,9 +2,13 @@
 //!
 //! Invariant: when one alarm replaces another, the new one is raised first, leaving no gap.
 
+mod backlogs;
 mod body_cache;
 pub(crate) mod journal;
+pub(crate) mod replica_disks;
+mod stages;
 mod subscribers;
+mod unacked;
 mod uncommitted;
 pub mod watermarks;
 
@@ -12,6 +16,7 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::log;
 
+pub(crate) use backlogs::apply_pressure;
 pub use subscribers::make_room_for_connection;
 
 use crate::driver::Node;

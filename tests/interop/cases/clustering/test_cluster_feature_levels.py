@@ -58,6 +58,11 @@ def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(mon
         assert "runs an older release" in said, said
 
         move("/", new)
+        for path, body in (("queues/%2F/q/pause", None),
+                           ("vhost-limits/%2F/max-bytes", {"value": 1000}),
+                           ("queues/%2F/slow", {"durable": True, "arguments": {"x-max-unacked": 1}}),
+                           ("policies/%2F/slow", {"pattern": "", "definition": {"delivery-rate": "1/s"}})):
+            assert "feature level 3" in new.api().request("PUT", path, body).json["reason"]
         for key in "dest-drop-unroutable", "round_robin":
             until(lambda key=key: f"{key} needs feature level 2" in str(new.api("GET", "links/%2F")), key)
         for key, *request in CHANGES:

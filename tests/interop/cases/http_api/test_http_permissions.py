@@ -132,6 +132,8 @@ NEEDS = {
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
         PUT,DELETE ingest-rules/{vhost}/{name=secret-rule}
         PUT,DELETE queues/{vhost}/{name}
+        PUT queues/{vhost}/{name}/pause
+        PUT queues/{vhost}/{name}/resume
         POST queues/{vhost}/{name=secret-stream}/stream/truncate
         PUT,DELETE stream/super-streams/{vhost}/{name=secret-super}
     """,

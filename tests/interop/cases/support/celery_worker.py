@@ -22,6 +22,12 @@ def say(word: str) -> str:
     return word
 
 
+@app.task(name="stamp")
+def stamp(file: str) -> None:
+    with Path(file).open("a") as output:
+        output.write(f"{time.monotonic()} {os.getpid()}\n")
+
+
 @contextlib.contextmanager
 def worker_with_tasks(url: str, folder: Path) -> Iterator[Callable[[], str]]:
     """Sends tasks for later and one for now, and starts a worker. Yields a function that reads its log."""
@@ -29,9 +35,14 @@ def worker_with_tasks(url: str, folder: Path) -> Iterator[Callable[[], str]]:
         for _ in range(LATER):
             client.send_task("say", ["later"], countdown=600)
         client.send_task("say", ["now"])
+    with running_worker(url, folder / "worker.log") as log:
+        yield log
+
+
+@contextlib.contextmanager
+def running_worker(url: str, log: Path) -> Iterator[Callable[[], str]]:
     command = [sys.executable, "-m", "celery", "-A", __name__, "worker", "--concurrency=1", "--loglevel=INFO",
                "--without-gossip", "--without-mingle"]
-    log = folder / "worker.log"
     with log.open("wb") as output:
         worker = subprocess.Popen(command, cwd=Path(__file__).parents[1],
                                   env=os.environ | {"CELERY_WORKER_BROKER": url},

@@ -197,6 +197,32 @@ def captured_messages_are_replayed_after_binding(run: Repair) -> None:
     assert run.channel.queue_declare("shipping", passive=True).method.message_count == 0
 
 
+@clears("queue_paused")
+def a_paused_queue_is_resumed(run: Repair) -> None:
+    run.queue("emails")
+    run.work("emails")
+    run.api.put(path("queues", run.vhost, "emails", "pause"))
+    run.send("", "emails", 3)
+    finding = run.finding("queue_paused")
+    assert not run.received["emails"]
+    run.follow(finding)
+    run.cleared(finding)
+    run.delivered("emails")
+
+
+@clears("growing_backlog")
+def a_delivery_rate_is_named_and_raised(run: Repair) -> None:
+    run.policy("mail", "emails", delivery_rate="1/h")
+    run.queue("emails")
+    run.work("emails")
+    run.traffic = lambda: run.send("", "emails", 2)
+    finding = run.finding("growing_backlog")
+    assert "`delivery-rate` of 1/h" in finding["text"] and "consumers" not in finding["text"] + finding["fix"], finding
+    run.policy("mail", "emails", delivery_rate="1000/s")
+    run.cleared(finding)
+    run.delivered("emails")
+
+
 @clears("dead_letter_backlog")
 def dead_letters_are_explained_and_replayed(run: Repair) -> None:
     run.channel.exchange_declare("payments.dlx", "fanout")
@@ -476,6 +502,20 @@ def one_connection_replaces_many(run: Repair) -> None:
     run.work("jobs")
     run.traffic = lambda: run.send("", "jobs")
     run.cleared(finding)
+    run.delivered("jobs")
+
+
+@clears("publishers_blocked")
+def a_quota_is_raised(run: Repair) -> None:
+    run.queue("jobs")
+    run.send("", "jobs", 100)
+    run.sent_so_far()
+    run.api.put(path("vhost-limits", run.vhost, "max-bytes"), {"value": 100})
+    finding = run.finding("publishers_blocked")
+    run.follow(finding, N=1_000_000)
+    run.cleared(finding)
+    run.send("", "jobs")
+    run.work("jobs")
     run.delivered("jobs")
 
 

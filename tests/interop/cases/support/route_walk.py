@@ -113,6 +113,8 @@ REQUESTS = {
     "POST definitions/{vhost}": Request({"queues": [{"name": "imported", "durable": True}]}),
     "POST control/{question}": Request({"name": "new", **POLICY}, question="set-policy"),
     "POST exchanges/{vhost}/{name}/publish": Request(message("k", SECRET)),
+    "PUT queues/{vhost}/{name}/pause": Request(),
+    "PUT queues/{vhost}/{name}/resume": Request(),
     "POST queues/{vhost}/{name}/copy": Request({"to": "target"}),
     "PUT exchanges/{vhost}/{name}/capture": Request(name="amq.direct"),
     "POST mqtt/import/{vhost}": Request({"retained": [{"topic": "imported", "payload": "MQ==", "qos": 1}]}),

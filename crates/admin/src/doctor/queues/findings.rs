@@ -5,6 +5,7 @@ use menzil_core::{BindingView, QueueView, Shard, Targets, Topology};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Table, Value};
 
+use super::controls::{self, Explanation};
 use super::{KnownCauses, Symptoms, dead_letters, is_sustained};
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::words::{
@@ -65,7 +66,7 @@ impl ProblemQueue<'_> {
             ),
             None => String::new(),
         };
-        let (cause, remedy) = self.backlog_cause_and_remedy();
+        let Explanation { cause, remedy } = self.explain_backlog();
         let text = format!(
             "Queue {} has been growing for {}{rate} and holds {}{limit}. {cause}",
             self.quoted_name(),
@@ -81,24 +82,32 @@ impl ProblemQueue<'_> {
             } else {
                 self.length_limit_advice()
             };
-            self.growth_finding(&text, remedy, &limit_advice)
+            self.growth_finding(&text, &remedy, &limit_advice)
         };
         let is_full_soon = seconds_until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS);
         Some(finding.serious_if(is_full_soon))
     }
 
-    fn backlog_cause_and_remedy(&self) -> (&'static str, &'static str) {
+    fn explain_backlog(&self) -> Explanation {
         let queue = self.queue;
-        match queue.consumers {
-            0 => ("It has no consumers", "Start a consumer"),
-            _ if self.causes.stuck_queues.contains(&queue.definition.name) => (
+        let (cause, remedy) = if self.causes.stuck_queues.contains(&queue.definition.name) {
+            (
                 "A consumer is stuck",
                 "Follow the finding about the stuck consumer",
-            ),
-            _ => (
+            )
+        } else if let Some(explanation) = controls::explain(self.host, queue) {
+            return explanation;
+        } else if queue.consumers == 0 {
+            ("It has no consumers", "Start a consumer")
+        } else {
+            (
                 "Its consumers do not keep up",
                 "Add consumers or raise their prefetch count",
-            ),
+            )
+        };
+        Explanation {
+            cause: cause.to_owned(),
+            remedy: remedy.to_owned(),
         }
     }
 
@@ -201,6 +210,9 @@ impl ProblemQueue<'_> {
 
     /// How to make room in a full queue.
     fn full_queue_advice(&self) -> String {
+        if let Some(Explanation { cause, remedy }) = controls::explain(self.host, self.queue) {
+            return format!("{cause}. {remedy}.");
+        }
         if self.is_dead_letter_backlog() {
             return self.replay_advice();
         }

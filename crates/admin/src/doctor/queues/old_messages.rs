@@ -6,7 +6,7 @@
 use menzil_core::{QueueView, Targets};
 use menzil_model::{Name, QueueId, Set};
 
-use super::{KnownCauses, dead_letters};
+use super::{KnownCauses, controls, dead_letters};
 use crate::ages::OldestEntry;
 use crate::doctor::Host;
 use crate::doctor::finding::{Finding, Kind};
@@ -45,7 +45,7 @@ impl OldMessageCheck {
     }
 
     /// Records a queue's dead-letter route, and the queue itself if it has an old message. Delay
-    /// queues, in which messages are meant to wait for their TTL, are left out.
+    /// queues, in which messages are meant to wait for their TTL, are left out, as are paused ones.
     pub(super) fn observe(&mut self, queue: &QueueView) {
         if let Some((exchange, key)) = queue.dead_letter_route()
             && self.dead_letter_routes.len() < ROUTES_MAX
@@ -56,6 +56,7 @@ impl OldMessageCheck {
         if let Some(oldest) = OldestEntry::from_queue(queue)
             && oldest.arrival.age_seconds(self.now_ms) >= OLD_SECONDS
             && !dead_letters::is_delay_queue(queue)
+            && !queue.is_paused
         {
             self.queues.push(OldQueue {
                 id: queue.definition.id,
@@ -106,6 +107,8 @@ impl OldMessageCheck {
 
 impl OldQueue {
     fn finding(&self, host: &Host<'_>, now_ms: u64) -> Finding {
+        let queue = host.shard.inspect(|shard| shard.view_queue_by_id(self.id));
+        let control = queue.and_then(|queue| controls::explain(host, &queue));
         let (cause, fix) = if !self.oldest.is_ready {
             (
                 "That message is unacknowledged or waits for a retry",
@@ -114,6 +117,8 @@ impl OldQueue {
                  which requeues all that it holds."
                     .to_owned(),
             )
+        } else if let Some(control) = &control {
+            (control.cause.as_str(), format!("{}.", control.remedy))
         } else if self.consumers == 0 {
             let fix = format!(
                 "Start a consumer. If nobody needs the messages, `menzil ctl purge_queue{} {}` \

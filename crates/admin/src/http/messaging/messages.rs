@@ -6,7 +6,7 @@
 
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
-use menzil_core::{Output, Publish};
+use menzil_core::{DeliveryControl, Output, Publish, QueueView};
 use menzil_node::client::{Client, ClientError, FetchedMessage, SettleAction};
 use serde::Serialize;
 
@@ -14,6 +14,7 @@ use super::payload::{
     BodyFormat, Encoding, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
 };
 use super::properties;
+use crate::delivery_controls::control_name;
 use crate::http::audit::pending::PendingRecord;
 use crate::http::budget::{self, NonEvictable};
 use crate::http::objects::{exchanges, queues};
@@ -162,7 +163,8 @@ impl AckMode {
 /// Gets messages from the head of a queue.
 ///
 /// Messages that are not requeued are removed before the response is sent, and are lost if it does
-/// not arrive. To look at messages, use `GET …/messages`.
+/// not arrive. To look at messages, use `GET …/messages`. The response is 409 if the queue has
+/// messages, but its pause, `delivery-rate` or `max-unacked` allows no delivery.
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
     responses((status = 200, body = Vec<QueueMessage>))))]
 pub(crate) async fn get(
@@ -170,7 +172,8 @@ pub(crate) async fn get(
     Path((vhost, name)): Path<(String, Short)>,
     Body(options): Body<Wanted>,
 ) -> Reply {
-    queues::find(&request.shard, &name).map_err(|_| not_found_with_reason("queue_not_found"))?;
+    let queue = queues::find(&request.shard, &name)
+        .map_err(|_| not_found_with_reason("queue_not_found"))?;
     let settle = options.ackmode.settle_action();
     let removes_messages = settle != SettleAction::Requeue;
     let action = if removes_messages {
@@ -231,7 +234,28 @@ pub(crate) async fn get(
     if !removes_messages || messages.is_empty() {
         committed?;
     }
+    if messages.is_empty() && count_max > 0 {
+        check_not_limited(&queue)?;
+    }
     run_blocking(move || build_get_response(&messages, &options)).await
+}
+
+/// Fails if a delivery control explains why no message was fetched. Scripts take an empty response
+/// to mean that the queue is empty.
+fn check_not_limited(queue: &QueueView) -> Result<(), ApiError> {
+    let by_rate = queue.delivery_rate().map(|_| DeliveryControl::Rate);
+    match queue.limited_by.or(by_rate) {
+        Some(control) if queue.ready > 0 => Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "deliveries_limited",
+            format_args!(
+                "the queue has messages, but its {} allows no delivery now; try again later, or \
+                 peek at them or move them instead",
+                control_name(control)
+            ),
+        )),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Fetches messages until the queue is empty or the response is full. Returns them with their total

@@ -4,6 +4,7 @@
 //! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the
 //! path's virtual host. `Short` is a name of at most 255 bytes.
 
+pub(crate) mod pause;
 mod storage;
 
 use std::borrow::Cow;
@@ -19,6 +20,7 @@ use super::streams;
 use crate::ages::MessageAges;
 use crate::cluster_status::vhost_status;
 use crate::definitions::table_to_json;
+use crate::delivery_controls::{control_name, pause_warnings};
 use crate::history::{Key, ObjectMetrics};
 use crate::http::clients::{connections, consumers};
 use crate::http::prelude::*;
@@ -133,6 +135,10 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
     .json();
 
     extend_object(&mut object, consumer_fields(request, shard, name));
+    let warnings = pause_warnings(queue);
+    if !warnings.is_empty() {
+        extend_object(&mut object, json!({ "pause_warnings": warnings }));
+    }
     if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
         extend_object(
             &mut object,
@@ -328,6 +334,7 @@ impl ListItem for Item<'_> {
         if let Some(limit) = delivery_limit(self.queue) {
             extend_object(&mut object, json!({ "delivery_limit": limit }));
         }
+        add_delivery_controls(&mut object, self.queue);
         if let Some(stream) = self.queue.stream {
             let first = stream.first_offset;
             let next = stream.next_offset;
@@ -376,6 +383,22 @@ fn delivery_limit(queue: &QueueView) -> Option<Value> {
     }
 }
 
+fn state(queue: &QueueView) -> &'static str {
+    if queue.is_paused { "paused" } else { "running" }
+}
+
+fn add_delivery_controls(object: &mut Value, queue: &QueueView) {
+    if let Some(rate) = queue.delivery_rate() {
+        extend_object(object, json!({ "delivery_rate": rate.to_string() }));
+    }
+    if let Some(limit) = queue.unacked_max() {
+        extend_object(object, json!({ "max_unacked": limit }));
+    }
+    if let Some(control) = queue.limited_by {
+        extend_object(object, json!({ "limited_by": control_name(control) }));
+    }
+}
+
 fn ages(item: &Item<'_>) -> MessageAges {
     MessageAges::new(
         item.queue.oldest_entries().resolve_arrival_times(),
@@ -398,7 +421,7 @@ const SIMPLE_FIELDS: [FieldGetter; 18] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
-    ("state", |_| "running".into()),
+    ("state", |item| state(item.queue).into()),
     ("type", |item| item.queue.kind.into()),
     ("durable", |item| item.queue.definition.durable.into()),
     ("auto_delete", |item| {

@@ -222,6 +222,10 @@ routes! {
             Plain, 1;
         DELETE "/api/queues/{vhost}/{name}/contents" => queues::purge, Login, Leader,
             Destroys(delegated_audit("queue.purged")), Plain, 1;
+        PUT "/api/queues/{vhost}/{name}/pause" => queues::pause::pause_queue, Login, Leader,
+            Changes(audit("queue.paused")), Plain, 3;
+        PUT "/api/queues/{vhost}/{name}/resume" => queues::pause::resume_queue, Login, Leader,
+            Changes(audit("queue.resumed")), Plain, 3;
         GET "/api/queues/{vhost}/{name}/effective-settings" => effective::queue, Login, Leader,
             Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/effective-settings"

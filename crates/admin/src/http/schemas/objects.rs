@@ -17,6 +17,7 @@ pub(crate) struct Queue {
     members: Option<Vec<String>>,
     /// The members that are reachable and have caught up. Only for replicated queues.
     online: Option<Vec<String>>,
+    /// `running` or `paused`.
     state: String,
     /// `classic`, `quorum` or `stream`.
     r#type: String,
@@ -33,6 +34,14 @@ pub(crate) struct Queue {
     /// The delivery limit in force: a number, or `unlimited`. Only for quorum queues, and for
     /// classic queues that have a limit.
     delivery_limit: Option<serde_json::Value>,
+    /// The `delivery-rate` in force, such as `50/s`.
+    delivery_rate: Option<String>,
+    /// The `max-unacked` limit in force.
+    max_unacked: Option<u64>,
+    /// The control that keeps ready messages waiting: `pause`, `delivery-rate` or `max-unacked`.
+    limited_by: Option<String>,
+    /// What removes or refuses messages during a pause. Lists of queues omit this field.
+    pause_warnings: Option<Vec<String>>,
     consumers: u64,
     /// The fraction of time during which consumers could accept a message, from 0 to 1.
     consumer_capacity: f64,

@@ -14,7 +14,7 @@
 
 use menzil_model::{Escaped, Name, Table, Value};
 
-use super::{Deduplication, Overflow, RequestedSettings, RetryKind};
+use super::{Deduplication, DeliveryRate, Overflow, RequestedSettings, RetryKind};
 use crate::api::{Object, Refusal};
 use crate::arguments::{ArgumentParser, integer_in_range, interval_to_milliseconds};
 
@@ -64,6 +64,8 @@ const NON_STREAM_ARGUMENTS: &[&str] = &[
     "x-delayed-retry-min",
     "x-delayed-retry-max",
     "x-group-header",
+    "x-delivery-rate",
+    "x-max-unacked",
 ];
 
 /// The maximum of `x-stream-max-segment-size-bytes`, as in RabbitMQ.
@@ -265,6 +267,12 @@ impl ArgumentParser<'_> {
 
         requested.deduplication = self.read_deduplication_settings()?;
         requested.group_header = self.read_extension_header_name("x-group-header")?;
+        requested.delivery_rate = self.read_extension_argument(
+            "x-delivery-rate",
+            DeliveryRate::parse,
+            DeliveryRate::EXPECTED,
+        )?;
+        requested.unacked_max = self.read_positive_count("x-max-unacked")?;
         Ok(())
     }
 

@@ -4,7 +4,8 @@ use menzil_model::{Name, Table};
 
 use super::arguments::parse_queue_arguments;
 use super::{
-    DeadLetterSettings, Deduplication, DelayedRetry, Overflow, RetryKind, Settings, StreamRetention,
+    DeadLetterSettings, Deduplication, DelayedRetry, DeliveryRate, Overflow, RetryKind, Settings,
+    StreamRetention,
 };
 use crate::api::Refusal;
 
@@ -36,6 +37,8 @@ pub(crate) struct RequestedSettings {
     pub(crate) at_least_once: Option<bool>,
     pub(crate) deduplication: Option<Box<Deduplication>>,
     pub(crate) group_header: Option<Name>,
+    pub(crate) delivery_rate: Option<DeliveryRate>,
+    pub(crate) unacked_max: Option<u64>,
 }
 
 impl RequestedSettings {
@@ -99,6 +102,8 @@ impl RequestedSettings {
             }),
             deduplication: self.deduplication,
             group_header: self.group_header,
+            delivery_rate: self.delivery_rate,
+            unacked_max: self.unacked_max,
         }
     }
 

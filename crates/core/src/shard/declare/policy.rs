@@ -66,9 +66,9 @@ impl PolicyRefresh {
             .map(Destination::Exchange);
         let queues = queues
             .by_id
-            .iter()
-            .filter(|(_, queue)| queue.role.is_visible_to_clients())
-            .map(|(id, _)| Destination::Queue(*id));
+            .iter_non_dormant()
+            .filter(|queue| queue.role.is_visible_to_clients())
+            .map(|queue| Destination::Queue(queue.definition.id));
         let mut objects: Vec<_> = queues.chain(exchanges).collect();
 
         // Popping from the end applies the policies to exchanges before queues, oldest first.
@@ -269,13 +269,13 @@ impl PolicyApplier<'_> {
         let mut objects: Vec<_> = self
             .queues
             .by_id
-            .iter()
-            .filter(|(_, queue)| {
+            .iter_with_copies(|session| session.would_exceed_length_limit(0, 0))
+            .filter(|queue| {
                 !queue.role.is_delay_or_retention_queue()
                     && queue.settings.overflow == Overflow::DropHead
                     && queue.is_over_length_limit()
             })
-            .map(|(id, _)| Destination::Queue(*id))
+            .map(|queue| Destination::Queue(queue.definition.id))
             .collect();
         objects.sort_unstable_by(|a, b| b.cmp(a));
         self.policy_refresh.remaining = objects;
@@ -337,6 +337,7 @@ impl Queues {
             queue.unused_since = now;
         }
         queue.settings = settings.into();
+        queue.update_controls(now);
         self.schedule_queue(id);
         true
     }

@@ -156,6 +156,7 @@ impl Shard {
             exclusive,
             priority: options.priority,
             prefetch,
+            is_suspended: false,
             unsettled: 0,
             last_served: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
@@ -344,7 +345,8 @@ impl Shard {
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
             let awaits_reconnection = (is_closed_by_broker && queue.is_durable())
-                || self.lockout.is_on_hold(consumer.queue);
+                || self.lockout.is_on_hold(consumer.queue)
+                || queue.is_paused();
             if queue.definition.auto_delete && !awaits_reconnection {
                 if !self.lockout.prevents_deletion(queue) {
                     self.delete_queue(cx, consumer.queue);

@@ -59,6 +59,7 @@ impl Shard {
             }
 
             queue.unused_since = cx.now;
+            queue.advance_delivery_schedule(cx.now);
             // A queue is kept from expiring (it is on hold) while its application is refused
             // access. A `basic.get` shows that the application is back, unless it is an operator's
             // request, which comes from within this process.
@@ -94,6 +95,7 @@ impl Shard {
             }
             GetStatus::Ready { slot, group_entry } => {
                 self.send_get_ok(cx, key, id, slot, group_entry, no_ack);
+                self.queues.schedule_if_controlled(id);
             }
         }
     }
@@ -119,6 +121,9 @@ impl Shard {
         let Some(head) = queue.index.head() else {
             return GetStatus::Empty;
         };
+        if !queue.allows_delivery() {
+            return GetStatus::Empty;
+        }
 
         // After a leader's crash, another channel may still hold any of the messages.
         if queue.consumers.may_have_holders() && !self.resumption.ordered_queues.admit_get(key, id)

@@ -253,7 +253,7 @@ impl Queues {
         slot: SlotIndex,
     ) -> Option<GroupDispatchStep> {
         let queue = self.by_id.get_by_slot(slot, id)?;
-        if queue.consumers.is_paused() {
+        if queue.consumers.is_paused() || !queue.allows_delivery() {
             return None;
         }
         let lookup = clients.consumer_lookup();

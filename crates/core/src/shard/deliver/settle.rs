@@ -145,10 +145,9 @@ impl DeliverySettler<'_> {
             }
         };
 
-        // The queue may be able to deliver again, because prefetch capacity or a message group
-        // was freed.
-        let frees_group = queue.is_some_and(|queue| queue.message_groups.is_some());
-        if consumer.is_some() || frees_group {
+        // The queue may be able to deliver again, because prefetch capacity, a message group or
+        // room below `max-unacked` was freed.
+        if consumer.is_some() || queue.is_some_and(|queue| queue.waits_for_settlements()) {
             self.queues
                 .schedule_queue_at_slot(first.queue, first.queue_slot);
         }

@@ -18,9 +18,11 @@ impl Shard {
         for queue in self.queues.by_id.values() {
             queue.check_invariants();
         }
-        self.queues
-            .content_memory
-            .check_invariants(self.queues.by_id.values().map(|queue| queue.memory));
+        self.queues.content_memory.check_invariants(
+            self.queues.by_id.values().map(|queue| queue.memory),
+            self.queues.by_id.evicted_bytes(),
+        );
+        self.queues.by_id.check_invariants();
         self.clients
             .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
         self.dead_letter_state
@@ -133,8 +135,18 @@ impl Clients {
             return;
         }
         for queue in queues.by_id.values() {
+            if let Some(due) = queue.next_delivery_at()
+                && !queue.consumers.has_no_consumers()
+            {
+                assert!(
+                    queue.timer.is_some_and(|at| at <= due),
+                    "a delivery rate has no timer"
+                );
+            }
             // A queue with message groups may hold back a ready entry, so it is not checked.
-            let is_stuck = queue.message_groups.is_none() && self.can_deliver_head(queue);
+            let is_stuck = queue.message_groups.is_none()
+                && queue.allows_delivery()
+                && self.can_deliver_head(queue);
             assert!(
                 !is_stuck,
                 "queue {} has a ready entry and a consumer with capacity",

@@ -28,6 +28,10 @@ pub struct ConsumerProgress {
     pub is_blocked: bool,
     /// Whether another consumer is the queue's single active consumer.
     pub is_standby: bool,
+    /// Whether the consumer gets nothing, because it holds many deliveries while memory is short.
+    pub is_suspended: bool,
+    /// Whether the consumer's queue is paused.
+    pub is_queue_paused: bool,
 }
 
 impl Shard {
@@ -36,6 +40,7 @@ impl Shard {
         let channel = self.clients.channels.get(&view.channel)?;
         let id = channel.consumers.get(&view.tag)?;
         let consumer = self.clients.consumers.get(id)?;
+        let queue = self.queues.by_id.get(&consumer.queue)?;
         let counts = channel.delivery_counts();
         let manual_ack_deliveries = counts.deliver + counts.get;
         Some(ConsumerProgress {
@@ -44,11 +49,11 @@ impl Shard {
             last_turn: consumer.last_served,
             channel_settled: manual_ack_deliveries.saturating_sub(channel.deliveries.len() as u64),
             channel_acks: counts.ack,
-            queue_ready: self
-                .streams
-                .backlog_of(self.queues.by_id.get(&consumer.queue)?, *id),
+            queue_ready: self.streams.backlog_of(queue, *id),
             is_alone: channel.consumers.len() == 1,
             no_ack: view.no_ack,
+            is_suspended: consumer.is_suspended,
+            is_queue_paused: queue.is_paused(),
             is_blocked: view.is_blocked,
             is_standby: view.single_active == Some(false),
         })

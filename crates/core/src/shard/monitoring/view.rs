@@ -9,7 +9,9 @@ use menzil_model::{ConnectionId, Name, QueueId, Table};
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
-use crate::queue::{ConsumerLag, Queue, QueueCounters, Settings};
+use crate::queue::{
+    ConsumerLag, DeliveryControl, DeliveryRate, Overflow, Queue, QueueCounters, Settings,
+};
 use crate::shard::{Clients, OldestEntriesView, Queues, Shard};
 use crate::statistics::{Consumed, Publishes, QueueStorage};
 use crate::stream::StreamSummary;
@@ -44,6 +46,14 @@ pub struct QueueView {
     pub stream: Option<StreamSummary>,
     /// Whether the queue is kept from expiring and from being auto-deleted.
     pub is_on_hold: bool,
+    /// Whether an operator has paused the queue's deliveries.
+    pub is_paused: bool,
+    /// The control that keeps the ready entries waiting.
+    #[doc(hidden)]
+    pub limited_by: Option<DeliveryControl>,
+    /// Whether a ready entry may have a TTL.
+    #[doc(hidden)]
+    pub has_expiring_entries: bool,
     /// Measures how much of the time entries have waited for a consumer.
     lag: Option<ConsumerLag>,
     oldest_entries: OldestEntriesView,
@@ -66,6 +76,24 @@ impl QueueView {
     #[doc(hidden)]
     pub fn delivery_limit(&self) -> Option<u64> {
         self.settings.delivery_limit
+    }
+
+    /// The `delivery-rate` in force.
+    #[doc(hidden)]
+    pub fn delivery_rate(&self) -> Option<DeliveryRate> {
+        self.settings.delivery_rate
+    }
+
+    /// The `max-unacked` limit in force.
+    #[doc(hidden)]
+    pub fn unacked_max(&self) -> Option<u64> {
+        self.settings.unacked_max
+    }
+
+    /// Whether the queue has a length limit at which it removes its oldest messages.
+    #[doc(hidden)]
+    pub fn drops_head(&self) -> bool {
+        self.settings.overflow == Overflow::DropHead && self.length_limits() != (None, None)
     }
 
     /// Whether an argument or a policy sets a message TTL.
@@ -186,6 +214,7 @@ impl Shard {
             .iter()
             .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
+            && !queue.is_paused()
             && consumers.any(|consumer| {
                 consumer.priority >= 0 && self.clients.can_accept_delivery(consumer)
             })
@@ -338,6 +367,15 @@ fn queue_view(shard: &Shard, queue: &Queue) -> QueueView {
         oldest_entries: OldestEntriesView::from_queue(queue),
         settings: Arc::clone(&queue.settings),
         is_on_hold: shard.lockout.prevents_deletion(queue),
+        is_paused: queue.is_paused(),
+        limited_by: queue.limiting_control(|| {
+            shard
+                .clients
+                .consumer_lookup()
+                .find_available_consumer(queue)
+                .is_some()
+        }),
+        has_expiring_entries: queue.next_expiry().is_some(),
         consumers: shard.streams.consumer_count(queue),
         counters: queue.counters,
         consumed: queue.delivery_and_ack_counts(),

@@ -67,7 +67,7 @@ impl Queues {
         pending: &PendingEntries,
         drops_max: usize,
     ) -> Option<(Ranges, bool)> {
-        let queue = self.by_id.get(&id)?;
+        let queue = &*self.by_id.get_or_copy(&id)?;
         let added = pending.entries_of(id);
         let drops_max = drops_max.saturating_add(added.len());
         let added_bytes = pending.totals_of(id).bytes;
@@ -108,7 +108,8 @@ impl Queues {
     pub(crate) fn immediate_consumer_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
         let Some(queue) = self
             .by_id
-            .get(&id)
+            .slot_of(&id)
+            .and_then(|slot| self.by_id.get_non_dormant(slot, id))
             .filter(|queue| queue.index.ready_count() == 0)
         else {
             return 0;
@@ -136,6 +137,7 @@ impl Queues {
             .iter()
             .filter_map(capacity_of)
             .fold(0, u64::saturating_add)
+            .min(queue.allowed_deliveries())
     }
 }
 

@@ -104,6 +104,7 @@ impl Shard {
                 .queues
                 .by_id
                 .get_by_slot(slot, id)
+                .filter(|queue| queue.allows_delivery())
                 .and_then(|queue| queue.index.head().copied());
             let Some(head) = head else {
                 break;
@@ -156,6 +157,7 @@ impl Shard {
     ) -> Option<Sequence> {
         let queue = self.queues.by_id.get_by_ref_mut(group_ref)?;
         let (item, content) = queue.index.take_head()?;
+        queue.charge_delivery_rate(cx.now);
         if is_droppable_qos0(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(group_ref.id, &item);
         }
@@ -357,7 +359,10 @@ impl Sessions {
         group_ref: QueueRef,
         filter: &Bytes,
     ) -> bool {
-        let queue = queues.by_id.get_by_ref(group_ref);
+        let queue = queues
+            .by_id
+            .get_by_ref(group_ref)
+            .filter(|queue| queue.allows_delivery());
         let Some(head) = queue.and_then(|queue| queue.index.head()) else {
             return false;
         };

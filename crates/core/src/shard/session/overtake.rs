@@ -186,7 +186,10 @@ impl Queues {
         if self.over_limit.is_suspended(group.id) {
             return false;
         }
-        let queue = self.by_id.get_by_ref(group);
+        let queue = self
+            .by_id
+            .get_by_ref(group)
+            .filter(|queue| queue.allows_delivery());
         let Some(head) = queue.and_then(|queue| queue.index.head()) else {
             return false;
         };

@@ -130,6 +130,7 @@ impl Shard {
         if let Some(session) = self.queues.session_mut(session_ref) {
             session.shared_assignments.remove(&sequence);
         }
+        self.queues.schedule_if_controlled(assignment.group);
         let fact = Fact::Settled {
             queue: assignment.group,
             ranges: [sequence_range_ignoring_flags(assignment.group_sequence)]

@@ -143,6 +143,9 @@ impl Queues {
             RemovalReason::DeliveryLimit => &mut counters.limited,
         };
         *counter += 1;
+        if queue.has_controls() {
+            self.schedule_queue(assignment.group);
+        }
         if durable && !assignment.durable {
             self.settle_batch.add_settled_range(
                 assignment.group,

@@ -4,7 +4,7 @@ use menzil_core::PolicyRequest;
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Value};
 
-use super::{exchange_name, overflow_name, retry_name, strategy_name};
+use super::{exchange_name, overflow_name, rate_name, retry_name, strategy_name};
 use crate::plan::{Pattern, Policy};
 use crate::support::{arguments, name};
 
@@ -37,6 +37,8 @@ pub(super) fn definition(policy: &Policy) -> PolicyDefinition {
         ("delayed-retry-type", says.retry.map(retry_name)),
         ("delayed-retry-min", says.retry_min.map(number)),
         ("delayed-retry-max", says.retry_max.map(number)),
+        ("delivery-rate", says.interval.map(rate_name)),
+        ("max-unacked", says.unacked_max.map(number)),
         ("layered", policy.is_layered.then_some(Value::Bool(true))),
     ];
     let said: Vec<_> = all

@@ -20,6 +20,8 @@ pub(super) struct Settings {
     pub(super) retry: Retry,
     pub(super) retry_min: Option<u64>,
     pub(super) retry_max: Option<u64>,
+    pub(super) interval: Option<u64>,
+    pub(super) unacked_max: Option<u64>,
 }
 
 /// The dead-letter target.
@@ -107,6 +109,11 @@ impl Host {
             failures: failures.and_then(|most| u64::try_from(most).ok()),
             timeout: lowest(own.timeout, |says| says.timeout),
             retry: retry.unwrap_or_default(),
+            interval: own
+                .interval
+                .max(users.say(|says| says.interval))
+                .max(operators.say(|says| says.interval)),
+            unacked_max: lowest(own.unacked_max, |says| says.unacked_max),
             retry_min,
             retry_max: lowest(own.retry_max, |says| says.retry_max),
         }
@@ -136,6 +143,7 @@ impl Host {
             if queue.settings.expires != settings.expires {
                 queue.used_at = now;
             }
+            queue.change_interval(settings.interval, now);
             queue.settings = settings;
             if queue.settings.dead.is_none() {
                 queue.drop_head(&BTreeSet::new());

@@ -70,6 +70,21 @@ fn an_auto_delete_queue_waits_for_its_consumers_until_no_client_is_pending() {
 }
 
 #[test]
+fn a_paused_transient_queue_stays_paused_and_outlives_its_consumers() {
+    let mut world = leader();
+    declare_auto_delete(&mut world, "q");
+    world.consume(key(1, 1), "q", "a");
+    world.set_paused("q", true);
+    let mut copy = copy_of(&world.shard, &world.settings);
+    copy.keep_transient_state();
+    world.shard = promote(copy, &mut world.log, world.now);
+    assert!(world.shard.view_queue(b"q").unwrap().is_paused);
+    fail_over(&mut world);
+    abandon(&mut world, 1);
+    assert!(world.shard.view_queue(b"q").unwrap().is_paused);
+}
+
+#[test]
 fn an_auto_delete_queue_waits_for_a_consume_that_is_sent_again() {
     let mut world = leader();
     for queue in ["returns", "leaves"] {

@@ -1,16 +1,21 @@
 //! Compares resident memory and free disk space with their watermarks.
 //!
-//! Near a watermark, publishers are throttled. Beyond it, an alarm blocks them. Both states end
-//! only at a margin from their threshold, so that they do not flap.
+//! Near a watermark, the publishers of growing backlogs are throttled and then blocked. Beyond it,
+//! an alarm blocks all publishers. These states end only at a margin from their threshold, so that
+//! they do not flap.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use menzil_base::config::Watermark;
 use menzil_base::host::resources;
 use menzil_base::log;
+use menzil_core::{Pressure, Stage};
 
+use super::backlogs::{BacklogMonitor, apply_pressure};
+use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
@@ -62,8 +67,7 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
         watermarks.trimmer.observe_terms(sum);
     }
     // The heap is trimmed while memory use is above the level at which throttling would end.
-    let throttle_bytes = memory_throttle_bytes(memory_limit);
-    let trim_above_bytes = throttle_bytes - margin_while_raised(throttle_bytes);
+    let trim_above_bytes = memory_limit - Margins::for_memory(memory_limit).normal;
     let alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
     let memory_used = watermarks
         .trimmer
@@ -82,27 +86,47 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     }
 }
 
-/// Throttling begins at 80 % of the memory watermark.
-fn memory_throttle_bytes(memory_limit: u64) -> u64 {
-    memory_limit / 5 * 4
+fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
+    let usage = &reading.usage;
+    if usage.disk_free_limit == 0 || !reading.is_disk_free_known {
+        return Stage::Normal;
+    }
+    let volume_bytes = rustix::fs::statvfs(&node.settings.data_dir).map_or(u64::MAX, |volume| {
+        volume.f_blocks.saturating_mul(volume.f_frsize)
+    });
+    Margins::for_disk(
+        usage.disk_free_limit,
+        node.settings.segment_bytes.0,
+        volume_bytes,
+    )
+    .stage(
+        usage.disk_free.saturating_sub(usage.disk_free_limit),
+        previous,
+    )
 }
 
 fn update_throttling(node: &Node, reading: &Reading) {
     let usage = &reading.usage;
-    // Throttling for disk space begins early enough to allow for whole segments, the unit in which
-    // the journal allocates it.
-    let disk_throttle_bytes = usage
-        .disk_free_limit
-        .saturating_add(node.settings.segment_bytes.0)
-        .saturating_mul(2);
+    let previous = *node.alarms.pressure.lock();
+    let memory = match usage.memory_used {
+        // The system does not report the memory use.
+        0 => Stage::Normal,
+        used => Margins::for_memory(usage.memory_limit)
+            .stage(usage.memory_limit.saturating_sub(used), previous.memory),
+    };
+    let pressure = Pressure {
+        disk: disk_stage(node, reading, previous.disk),
+        memory,
+    };
+    *node.alarms.pressure.lock() = pressure;
 
-    let was_near = node.alarms.is_near_limit();
-    let is_memory_near =
-        reading.is_memory_above(memory_throttle_bytes(usage.memory_limit), was_near);
-    let is_disk_near =
-        usage.disk_free_limit > 0 && reading.is_disk_free_below(disk_throttle_bytes, was_near);
-    let is_near = is_memory_near || is_disk_near;
+    let was_near = previous.is_near_limit();
+    let is_near = pressure.is_near_limit();
+    let is_memory_near = memory != Stage::Normal;
     node.alarms.is_near_limit.store(is_near, Ordering::Relaxed);
+    node.alarms
+        .is_memory_near_limit
+        .store(is_memory_near, Ordering::Relaxed);
     log_throttling(
         was_near,
         is_near,
@@ -195,7 +219,7 @@ pub fn memory_watermark(node: &Node) -> Watermark {
 /// Reduces the published bytes that are charged to each throttled connection, which lets it publish
 /// more. If no limit is near, the charges are cleared.
 fn reduce_charges(node: &Node) {
-    let is_near = node.alarms.is_near_limit();
+    let is_near = node.alarms.is_near_limit() || node.alarms.is_throttling.load(Ordering::Relaxed);
     if !is_near && !node.alarms.has_throttled.swap(false, Ordering::AcqRel) {
         return;
     }
@@ -214,13 +238,26 @@ fn reduce_charges(node: &Node) {
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Takes readings, and lets throttled connections continue, until the server stops.
+/// Takes readings and reviews the backlogs until the sender of `stop` is dropped.
+///
+/// This needs its own thread. A task would wait for a turn of every flooding connection, and in
+/// that time they can fill a small disk.
+pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
+    let mut backlogs = BacklogMonitor::default();
+    while stop.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        check_now(node);
+        backlogs.check(node);
+    }
+}
+
+/// Acts on the latest reading, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut monitor = UncommittedMonitor::default();
     while let Some(_timer_guard) = node.wait_for_next_run(CHECK_INTERVAL).await {
         let task_node = Arc::clone(&node);
         let check_task = tokio::task::spawn_blocking(move || {
-            adjust_limits(&task_node);
+            adjust_memory_limits(&task_node);
+            super::unacked::adjust_limits(&task_node);
             if !task_node.alarms.is_raised(Alarm::Memory) {
                 return UncommittedMonitor::default();
             }
@@ -250,6 +287,13 @@ pub(crate) async fn watch(node: Arc<Node>) {
 /// Takes a reading and adjusts the limits that depend on it. Blocks the thread.
 pub(crate) fn adjust_limits(node: &Node) {
     check_now(node);
+    for shard in node.shards.all() {
+        apply_pressure(node, &shard);
+    }
+    adjust_memory_limits(node);
+}
+
+fn adjust_memory_limits(node: &Node) {
     super::subscribers::adjust_limits(node);
     super::body_cache::adjust_limits(node);
 }

@@ -206,9 +206,11 @@ impl Clients {
         let is_assigned_to_others = queue.message_groups.is_some()
             && self.can_accept_delivery(consumer)
             && !has_pending_work();
+        // A drain must not wait for a pause or a limit to end.
+        let may_deliver = queue.allows_delivery() && !consumer.is_suspended;
         Some(AvailableMessages {
             available,
-            has_more: available > 0 && !is_assigned_to_others,
+            has_more: available > 0 && may_deliver && !is_assigned_to_others,
             is_active,
         })
     }

@@ -53,7 +53,7 @@ impl Shard {
         };
         if self.lockout.prevents_deletion(queue) {
             self.lockout.preserved_link_sources.insert(id);
-        } else if queue.index.len() > 0 {
+        } else if queue.index.len() > 0 || queue.is_paused() {
             self.hold_queue(id, cx.log);
         } else {
             self.delete_queue(cx, id);

@@ -164,10 +164,10 @@ impl Predictor<'_, '_> {
         if arrival.path == Path::Direct && self.requirements.replayed_queue == Some(id) {
             return Err(TransferError::TargetDeleted);
         }
-        let queue = shard
+        let queue = &*shard
             .queues
             .by_id
-            .get(&id)
+            .get_or_copy(&id)
             .ok_or(TransferError::TargetDeleted)?;
         self.check_predictable(queue, arrival)?;
         let outcome = match queue.role {
@@ -218,6 +218,8 @@ impl Predictor<'_, '_> {
             message_ttl: _,
             group_header: _,
             single_active_consumer: _,
+            delivery_rate: _,
+            unacked_max: _,
             // Storing the message restarts this period.
             expires: _,
             // These apply only after a delivery.

@@ -185,6 +185,7 @@ impl<'a> Importer<'a> {
             exclusive: moved.exclusive,
             priority: moved.priority,
             prefetch: moved.prefetch,
+            is_suspended: false,
             // `import_delivery` counts the unacknowledged deliveries later.
             unsettled: 0,
             last_served: moved.last_served,

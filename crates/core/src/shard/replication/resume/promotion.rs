@@ -252,6 +252,7 @@ impl Shard {
             };
             if let Some(queue) = self.queues.by_id.get(&id)
                 && queue.consumers.has_no_consumers()
+                && !queue.is_paused()
                 && !self.lockout.prevents_deletion(queue)
             {
                 self.delete_queue(cx, id);

@@ -10,7 +10,7 @@ use menzil_model::fact::{Binding, Destination};
 use super::ResumeState;
 use super::change::ResumeChange;
 use crate::api::Log;
-use crate::queue::{Queue, QueueRole};
+use crate::queue::{PauseChange, Queue, QueueRole};
 use crate::shard::Shard;
 
 /// The number of batches between two attempts to start a table that did not fit on the disk.
@@ -127,6 +127,10 @@ impl Shard {
             changes.push(ResumeChange::TransientFact(Fact::QueueDeclared(
                 definition.clone(),
             )));
+            if queue.is_paused() {
+                let fact = PauseChange::paused(definition.id).to_fact();
+                changes.push(ResumeChange::TransientFact(fact));
+            }
             if definition.auto_delete && !queue.consumers.has_no_consumers() {
                 changes.push(ResumeChange::QueueHadConsumer(definition.id));
             }

@@ -16,6 +16,7 @@ use super::change::ResumeChange;
 use super::record::{ClientRecord, affects_clean_session};
 use super::retained::RetainedState;
 use crate::api::resume::ClientId;
+use crate::queue::PauseChange;
 
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
 const OBJECT_BYTES: usize = 384;
@@ -66,6 +67,7 @@ pub(super) struct TransientQueue {
     pub(super) owner: Option<ClientId>,
     /// Whether the queue has had a consumer. This is tracked only for auto-delete queues.
     pub(super) has_had_consumer: bool,
+    is_paused: bool,
 }
 
 impl ResumeTable {
@@ -149,6 +151,7 @@ impl ResumeTable {
                     definition,
                     owner: None,
                     has_had_consumer: false,
+                    is_paused: false,
                 };
                 if let Some(old) = self.queues.insert(queue.definition.id, queue) {
                     self.arguments_bytes -= old.definition.arguments.as_bytes().len();
@@ -159,6 +162,13 @@ impl ResumeTable {
             Fact::Bound(binding) => self.bindings.add(binding),
             Fact::Unbound(binding) => self.bindings.remove(binding),
             Fact::Session { session, change } => self.apply_session_change(session, &change),
+            Fact::Catalogued { .. } => {
+                if let Some(change) = PauseChange::from_fact(&fact)
+                    && let Some(queue) = self.queues.get_mut(&change.queue)
+                {
+                    queue.is_paused = change.is_paused;
+                }
+            }
             _ => {}
         }
     }
@@ -246,8 +256,10 @@ impl ResumeTable {
     pub(super) fn topology_facts(&self) -> impl Iterator<Item = Fact> {
         let exchanges = self.exchanges.values().cloned().map(Fact::ExchangeDeclared);
         let queues = self.queues.values().map(|queue| queue.definition.clone());
+        let paused = self.queues.iter().filter(|(_, queue)| queue.is_paused);
         exchanges
             .chain(queues.map(Fact::QueueDeclared))
+            .chain(paused.map(|(id, _)| PauseChange::paused(*id).to_fact()))
             .chain(self.bindings.iter().cloned().map(Fact::Bound))
     }
 

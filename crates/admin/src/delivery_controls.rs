@@ -1,0 +1,35 @@
+//! Descriptions of a queue's pause, `delivery-rate` and `max-unacked`, for the API and the doctor.
+
+use menzil_core::{DeliveryControl, QueueView};
+
+/// Returns the name of a control in the API. For a limit, it is also the policy key.
+pub(crate) fn control_name(control: DeliveryControl) -> &'static str {
+    match control {
+        DeliveryControl::Pause => "pause",
+        DeliveryControl::Rate => "delivery-rate",
+        DeliveryControl::MaxUnacked => "max-unacked",
+    }
+}
+
+/// Returns a sentence for each setting that removes or refuses messages while the queue is paused.
+pub(crate) fn pause_warnings(queue: &QueueView) -> Vec<String> {
+    let outcome = if queue.dead_letter_route().is_some() {
+        "dead-lettered"
+    } else {
+        "discarded"
+    };
+    let mut warnings = Vec::new();
+    if queue.has_message_ttl() || queue.has_expiring_entries {
+        warnings.push(format!(
+            "Messages whose TTL ends during the pause are {outcome}."
+        ));
+    }
+    if queue.drops_head() {
+        warnings.push(format!(
+            "At the queue's length limit, its oldest messages are {outcome} (drop-head)."
+        ));
+    } else if queue.length_limits() != (None, None) {
+        warnings.push("At the queue's length limit, new messages are refused.".to_owned());
+    }
+    warnings
+}

@@ -1,0 +1,59 @@
+//! Explains the backlogs that a pause, `delivery-rate` or `max-unacked` causes.
+
+use menzil_core::{DeliveryControl, QueueView};
+
+use crate::delivery_controls::{control_name, pause_warnings};
+use crate::doctor::Host;
+use crate::doctor::finding::{Finding, Kind};
+use crate::doctor::words::{format_count, quoted, shell_quote, vhost_option};
+
+/// Why messages wait, and what to do. Each is a sentence without its full stop.
+pub(super) struct Explanation {
+    pub(super) cause: String,
+    pub(super) remedy: String,
+}
+
+/// Returns `None` unless a control keeps the queue's messages waiting.
+pub(super) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<Explanation> {
+    let control = queue.limited_by?;
+    let limit = match control {
+        DeliveryControl::Pause => {
+            return Some(Explanation {
+                cause: "It is paused".to_owned(),
+                remedy: resume_advice(host, queue),
+            });
+        }
+        DeliveryControl::Rate => queue.delivery_rate()?.to_string(),
+        DeliveryControl::MaxUnacked => queue.unacked_max()?.to_string(),
+    };
+    let key = control_name(control);
+    Some(Explanation {
+        cause: format!("Its `{key}` of {limit} limits its deliveries"),
+        remedy: format!(
+            "Publish less, or raise `{key}` if the service behind the queue can take more. \
+             `menzil policy effective{} {}` shows where it is set; no policy can raise an argument",
+            vhost_option(&host.shard.name),
+            shell_quote(&queue.definition.name),
+        ),
+    })
+}
+
+pub(super) fn pause_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
+    let name = &queue.definition.name;
+    let mut sentences = vec![format!(
+        "Queue {} is paused with {} waiting. Publishing continues, so it can grow.",
+        quoted(name),
+        format_count(queue.ready, "message"),
+    )];
+    sentences.extend(pause_warnings(queue));
+    let fix = format!("{}.", resume_advice(host, queue));
+    Finding::for_queue(Kind::QueuePaused, name, sentences.join(" "), fix)
+}
+
+fn resume_advice(host: &Host<'_>, queue: &QueueView) -> String {
+    format!(
+        "When the reason for the pause has ended, run `menzil ctl resume_queue{} {}`",
+        vhost_option(&host.shard.name),
+        shell_quote(&queue.definition.name),
+    )
+}

@@ -1,0 +1,213 @@
+//! The *delivery controls* of a queue: a pause, `delivery-rate` and `max-unacked`.
+//!
+//! Invariant: whatever takes an entry for a client checks [`Queue::allows_delivery`] before, and
+//! calls [`Queue::charge_delivery_rate`] after. The fast paths skip a queue that has a control.
+
+use menzil_model::{Fact, Name, QueueId};
+
+use super::rate::DeliverySchedule;
+use super::{Queue, Settings};
+
+/// The section of the metadata records (`Fact::Catalogued`) that store pauses.
+const PAUSE_SECTION: &str = "queue-paused";
+
+/// A control that can keep messages in a queue although consumers have capacity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeliveryControl {
+    /// An operator has paused the queue.
+    Pause,
+    /// `delivery-rate`.
+    Rate,
+    /// `max-unacked`.
+    MaxUnacked,
+}
+
+/// The state of a queue that has at least one control.
+#[derive(Debug, Default)]
+pub(crate) struct DeliveryControls {
+    is_paused: bool,
+    schedule: Option<DeliverySchedule>,
+}
+
+impl DeliveryControls {
+    pub(super) fn for_settings(settings: &Settings) -> Option<Box<Self>> {
+        settings.limits_deliveries().then(|| {
+            Box::new(Self {
+                is_paused: false,
+                schedule: settings.delivery_rate.map(DeliverySchedule::new),
+            })
+        })
+    }
+}
+
+impl Queue {
+    #[inline]
+    pub(crate) fn has_controls(&self) -> bool {
+        self.controls.is_some()
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.controls
+            .as_ref()
+            .is_some_and(|controls| controls.is_paused)
+    }
+
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.controls.get_or_insert_default().is_paused = is_paused;
+        self.drop_unused_controls();
+    }
+
+    /// Adapts the controls to changed settings.
+    pub(crate) fn update_controls(&mut self, now: u64) {
+        let controls = self.controls.get_or_insert_default();
+        match (&mut controls.schedule, self.settings.delivery_rate) {
+            (Some(schedule), Some(rate)) => schedule.set_rate(rate, now),
+            (schedule, rate) => *schedule = rate.map(DeliverySchedule::new),
+        }
+        self.drop_unused_controls();
+    }
+
+    fn drop_unused_controls(&mut self) {
+        if !self.is_paused() && !self.settings.limits_deliveries() {
+            self.controls = None;
+        }
+    }
+
+    #[inline]
+    pub(crate) fn allows_delivery(&self) -> bool {
+        !self.has_controls() || self.allowed_deliveries() > 0
+    }
+
+    /// Returns how many deliveries the controls are certain to allow now.
+    #[inline(never)]
+    pub(crate) fn allowed_deliveries(&self) -> u64 {
+        if self.is_paused() {
+            return 0;
+        }
+        let by_rate = self
+            .schedule()
+            .map_or(u64::MAX, |schedule| schedule.waits_until.is_none().into());
+        by_rate.min(self.remaining_unacked())
+    }
+
+    fn remaining_unacked(&self) -> u64 {
+        let Some(limit) = self.settings.unacked_max else {
+            return u64::MAX;
+        };
+        // The index counts these entries as unacknowledged, but no client holds them.
+        let returned = self.pending_dead_letter_count() + self.deferred_requeue_count();
+        limit.saturating_sub(self.index.unsettled_count().saturating_sub(returned))
+    }
+
+    /// Returns the control that keeps ready messages waiting. The rate is not the reason if the
+    /// consumers are slower than it.
+    pub(crate) fn limiting_control(
+        &self,
+        has_idle_consumer: impl FnOnce() -> bool,
+    ) -> Option<DeliveryControl> {
+        if !self.has_controls() || self.index.ready_count() == 0 {
+            return None;
+        }
+        if self.is_paused() {
+            return Some(DeliveryControl::Pause);
+        }
+        if self.remaining_unacked() == 0 {
+            return Some(DeliveryControl::MaxUnacked);
+        }
+        let schedule = self.schedule()?;
+        let is_waiting = schedule.waits_until.is_some() || self.index.is_reading_from_disk();
+        (is_waiting && (schedule.was_on_time || has_idle_consumer()))
+            .then_some(DeliveryControl::Rate)
+    }
+
+    /// Counts a delivery against the rate. The queue must then be processed, which sets its timer.
+    #[inline]
+    pub(crate) fn charge_delivery_rate(&mut self, now: u64) {
+        if let Some(schedule) = self.schedule_mut() {
+            schedule.record_delivery(now);
+        }
+    }
+
+    /// Returns when the rate allows the next delivery, or `None` if it allows one now.
+    pub(crate) fn next_delivery_at(&self) -> Option<u64> {
+        self.schedule()?.waits_until
+    }
+
+    /// Allows the next delivery if it is due.
+    pub(crate) fn advance_delivery_schedule(&mut self, now: u64) {
+        if let Some(schedule) = self.schedule_mut() {
+            schedule.advance_to(now);
+        }
+    }
+
+    /// Delays the next delivery by one interval, because the previous process or leader may just
+    /// have made one.
+    pub(super) fn restart_delivery_schedule(&mut self, now: u64) {
+        if let Some(schedule) = self.schedule_mut() {
+            schedule.restart(now);
+        }
+    }
+
+    fn schedule(&self) -> Option<&DeliverySchedule> {
+        self.controls.as_ref()?.schedule.as_ref()
+    }
+
+    #[inline]
+    fn schedule_mut(&mut self) -> Option<&mut DeliverySchedule> {
+        self.controls.as_mut()?.schedule.as_mut()
+    }
+}
+
+/// The fact that a queue was paused or resumed. It is stored as metadata, so that a standby of an
+/// earlier release can still read the journal.
+#[derive(Clone, Copy)]
+pub(crate) struct PauseChange {
+    pub(crate) queue: QueueId,
+    pub(crate) is_paused: bool,
+}
+
+impl PauseChange {
+    /// An upper bound on the size of the fact in a checkpoint.
+    pub(crate) const CHECKPOINT_BYTES: u64 = 64;
+
+    pub(crate) fn paused(queue: QueueId) -> Self {
+        Self {
+            queue,
+            is_paused: true,
+        }
+    }
+
+    pub(crate) fn to_fact(self) -> Fact {
+        Fact::Catalogued {
+            section: Name::from(PAUSE_SECTION),
+            key: vec![Name::truncated_from(self.queue.0.to_string().as_bytes())],
+            value: self.is_paused.then(|| "true".into()),
+        }
+    }
+
+    pub(crate) fn from_fact(fact: &Fact) -> Option<Self> {
+        let Fact::Catalogued {
+            section,
+            key,
+            value,
+        } = fact
+        else {
+            return None;
+        };
+        Self::from_metadata(section, key, value.as_deref())
+    }
+
+    pub(crate) fn from_metadata(
+        section: &Name,
+        key: &[Name],
+        value: Option<&[u8]>,
+    ) -> Option<Self> {
+        if section.as_bytes() != PAUSE_SECTION.as_bytes() {
+            return None;
+        }
+        Some(Self {
+            queue: QueueId(key.first()?.to_string().parse().ok()?),
+            is_paused: value.is_some(),
+        })
+    }
+}
