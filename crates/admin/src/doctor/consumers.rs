@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use menzil_core::{ConsumerProgress, ConsumerView, QueueView};
+use menzil_core::{ConsumerProgress, ConsumerView, DeliveryControl, QueueView};
 use menzil_model::{Map, Name, Set};
 use menzil_node::monitoring::views;
 
@@ -39,10 +39,18 @@ pub(super) fn examine(
     let mut trackers = ProgressTrackers::default();
     trackers.reserve(previous.map_or(0, ProgressTrackers::len));
     let mut by_queue: Map<Name, Vec<StuckConsumer>> = Map::default();
+    let mut suspended_queues = Vec::new();
     for (consumer, progress) in views::consumers_with_progress(host.shard) {
         let previous_tracker = previous.and_then(|trackers| trackers.get(&progress.id));
         let tracker = ProgressTracker::with_sample(previous_tracker, &progress, host.now);
         trackers.insert(progress.id, tracker);
+        if progress.is_suspended {
+            report.add_lazily(Kind::SuspendedConsumer, host.audience(), || {
+                describe_suspended(host, &consumer, &progress)
+            });
+            suspended_queues.push(consumer.queue);
+            continue;
+        }
         let delays_other_messages = progress.queue_ready > 0 || progress.unsettled > 1;
         if let Some(seconds) = tracker.stuck_seconds(host.now)
             && (delays_other_messages || seconds >= SINGLE_MESSAGE_SECONDS)
@@ -71,7 +79,7 @@ pub(super) fn examine(
         report.add_lazily(Kind::StuckConsumer, host.audience(), describe);
     }
     let names = queues.into_iter().map(|(worst, _)| worst.consumer.queue);
-    (trackers, names.collect())
+    (trackers, names.chain(suspended_queues).collect())
 }
 
 fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Finding> {
@@ -104,13 +112,47 @@ fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Findi
     let view = host
         .shard
         .inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
+    let batch_advice = if view.limited_by == Some(DeliveryControl::MaxUnacked) {
+        " If it acknowledges in batches, raise the queue's `max-unacked`, which is reached."
+    } else {
+        ""
+    };
     let fix = format!(
-        "Check whether the application hangs or omits acknowledgements. {}",
+        "Check whether the application hangs or omits acknowledgements.{batch_advice} {}",
         closing_advice(consumer, &view, &connection.name())
     );
     Some(Finding {
         connection: Some(connection.name()),
         ..Finding::for_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
+    })
+}
+
+/// Describes a consumer that gets no deliveries because memory is short.
+fn describe_suspended(
+    host: &Host<'_>,
+    consumer: &ConsumerView,
+    progress: &ConsumerProgress,
+) -> Option<Finding> {
+    let connection = views::connection(host.node, consumer.channel.connection)?;
+    let client = connection.client_name();
+    let text = format!(
+        "Consumer {} of queue {} on connection {} holds {}. Memory is near its watermark, so it \
+         gets no more until it acknowledges them.",
+        quoted(&consumer.tag),
+        quoted(&consumer.queue),
+        quoted(client.unwrap_or_else(|| connection.handle.peer.to_string())),
+        format_count(progress.unsettled, "unacknowledged message"),
+    );
+    let view = host
+        .shard
+        .inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
+    let fix = format!(
+        "Make the application acknowledge its messages, and give it a prefetch limit. {}",
+        closing_advice(consumer, &view, &connection.name())
+    );
+    Some(Finding {
+        connection: Some(connection.name()),
+        ..Finding::for_queue(Kind::SuspendedConsumer, &consumer.queue, text, fix)
     })
 }
 

@@ -23,6 +23,9 @@ pub(crate) struct Consumer {
     pub(crate) priority: i64,
     /// The maximum number of unacknowledged deliveries; 0 means unlimited.
     pub(crate) prefetch: u64,
+    /// Whether the consumer gets nothing, because it holds many deliveries while memory is short.
+    /// This applies only without a prefetch limit.
+    pub(crate) is_suspended: bool,
     /// The number of unacknowledged deliveries.
     pub(crate) unsettled: u64,
     /// The connection's round-robin counter when this consumer was last served; 0 if never.
@@ -38,7 +41,7 @@ pub(crate) struct Consumer {
 impl Consumer {
     /// Whether the consumer's own prefetch limit allows another delivery.
     pub(crate) fn has_prefetch_capacity(&self) -> bool {
-        self.prefetch == 0 || self.unsettled < self.prefetch
+        self.unsettled < self.prefetch || (self.prefetch == 0 && !self.is_suspended)
     }
 
     /// How many more deliveries the consumer's own prefetch limit allows.

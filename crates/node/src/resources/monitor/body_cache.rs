@@ -9,7 +9,11 @@ use crate::driver::Node;
 
 /// Adjusts the cache limits to the current watermark. Blocks the thread.
 pub(crate) fn adjust_limits(node: &Node) {
-    let pool_bytes = node.alarms.usage().memory_limit / 3;
+    // The backlogs of suspended consumers must stay on disk, or they would use the memory that the
+    // suspension has saved.
+    let is_memory_short = node.alarms.suspends_consumers.load(Ordering::Relaxed);
+    let divisor = if is_memory_short { 32 } else { 3 };
+    let pool_bytes = node.alarms.usage().memory_limit / divisor;
     // A watermark of 0 is a way to block publishers, and must not empty the caches.
     if pool_bytes == 0 {
         return;
