@@ -92,8 +92,9 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         }
     }
 
+    /// Makes an incremental copy visit the slot again.
     #[inline]
-    fn record_change(&mut self, index: SlotIndex) {
+    pub(crate) fn record_change(&mut self, index: SlotIndex) {
         if let Some(tracker) = &mut self.tracker {
             tracker.record_change(index);
         }

@@ -171,8 +171,7 @@ impl Session {
         }
     }
 
-    /// Whether no exchange of packets is in progress, so that the session may become dormant once
-    /// its queue is empty.
+    /// Whether no exchange of packets is in progress, so that the session may become dormant.
     pub(crate) fn is_idle(&self) -> bool {
         // Every field is listed, so that a new field cannot be overlooked here.
         let Self {
@@ -196,8 +195,8 @@ impl Session {
             due_at: _,
             dropped_offline: _,
             connect_count: _,
-            // An empty queue does not need these.
             defers_discards: _,
+            // An empty queue does not need these; see `can_be_dormant_with_entries`.
             retained_subscription_ids: _,
             in_flight_at_handoff: _,
             route: _,
@@ -210,15 +209,29 @@ impl Session {
             && awaiting_pubcomp.is_empty()
     }
 
+    /// Whether an idle session may become dormant although it has entries, from `head` onward.
+    pub(crate) fn can_be_dormant_with_entries(&self, head: Sequence) -> bool {
+        self.connection.is_none()
+            && self.in_flight_at_handoff.is_empty()
+            && self
+                .retained_subscription_ids
+                .iter()
+                .all(|(sequences, _)| sequences.end <= head)
+    }
+
     /// Passes each number and flag that a dormant session keeps to `visit`. The visitor may read or
     /// overwrite the value, so the same function serves to save and to restore a session.
     pub(crate) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let mut expiry = self.state.expiry.into();
-        let mut had_will = self.had_will.into();
+
         visit(&mut expiry);
-        visit(&mut had_will);
+
         self.state.expiry = u32::try_from(expiry).unwrap_or(u32::MAX);
-        self.had_will = had_will != 0;
+        for flag in [&mut self.had_will, &mut self.defers_discards] {
+            let mut number = u64::from(*flag);
+            visit(&mut number);
+            *flag = number != 0;
+        }
         visit(&mut self.revoked_below.0);
         visit(&mut self.last_shared_queue.0);
         visit(&mut self.qos0_barrier.0);

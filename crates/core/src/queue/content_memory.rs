@@ -43,6 +43,11 @@ impl QueueMemory {
         }
     }
 
+    /// Records that the queue has no message in memory. Returns its previous share of the total.
+    pub(super) fn take_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.bytes)
+    }
+
     pub(crate) fn mark_recently_used(&mut self) {
         self.is_recently_used = true;
     }
@@ -183,6 +188,11 @@ impl MessageMemory {
         }
     }
 
+    /// Subtracts the result of [`super::QueueTable::take_evicted_bytes`] from the total.
+    pub(crate) fn subtract_evicted_bytes(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+    }
+
     /// Subtracts a deleted queue from the total message memory; `exists` tells whether a queue
     /// still exists. Deleted queues stay in the eviction list until they outnumber the others.
     pub(crate) fn remove_queue(&mut self, usage: QueueMemory, exists: impl Fn(&QueueId) -> bool) {
@@ -242,8 +252,12 @@ impl MessageMemory {
     }
 
     /// Checks that the total equals the sum over all queues; for tests.
-    pub(crate) fn check_invariants(&self, usages: impl Iterator<Item = QueueMemory>) {
-        let mut bytes = 0;
+    pub(crate) fn check_invariants(
+        &self,
+        usages: impl Iterator<Item = QueueMemory>,
+        evicted_bytes: u64,
+    ) {
+        let mut bytes = evicted_bytes;
         for usage in usages {
             bytes += usage.bytes;
             assert!(usage.bytes == 0 || usage.is_in_eviction_list);

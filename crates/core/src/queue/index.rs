@@ -22,6 +22,7 @@
 mod checkpoint;
 mod dead_letters;
 mod delayed;
+mod dormant;
 mod expiry;
 mod fetch;
 mod handoff;
@@ -46,7 +47,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::fact::Packing;
-use menzil_model::{Message, Sequence};
+use menzil_model::{Message, QueueId, Sequence};
 
 use self::recovery::DeliveredBeforeCrash;
 use super::item::{ENTRY_OVERHEAD_BYTES, LoadedItem, QueueItem};
@@ -55,6 +56,7 @@ use super::unsettled::UnackedEntries;
 use crate::memory::IndexMemoryBudget;
 
 pub(crate) use dead_letters::DeadLetterLoadState;
+pub(crate) use dormant::SavedPages;
 pub(crate) use fetch::{DiskReadLimits, MessageLoadState};
 pub(crate) use handoff::{HandoffEntry, Placement, RecoveredWatermarks};
 pub(crate) use oldest::OldestReadySearch;
@@ -109,6 +111,8 @@ pub(crate) struct QueueIndex {
     decoded_pages: Option<Box<insertion::DecodedIndexPages>>,
     /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::DelayedRetries>>,
+    /// The queue for which messages are paged out.
+    queue: QueueId,
 }
 
 impl QueueIndex {
@@ -139,6 +143,7 @@ impl QueueIndex {
             read_ahead: fetch::ReadAhead::default(),
             decoded_pages: None,
             delayed: None,
+            queue: QueueId(0),
         }
     }
 

@@ -5,14 +5,23 @@
 //! returns a rebuilt copy, which is kept until the next `make_dormant_if_idle`. A mutable lookup
 //! makes the session resident. Only the methods for periodic scans leave dormant sessions out.
 //!
+//! Only a limited number of offline sessions stay resident after a mutable lookup, so any such
+//! lookup may make another offline session dormant. Nothing limits the copies. Code that reads many
+//! sessions must therefore use [`QueueTable::get_or_copy`] or [`QueueTable::get_stored`].
+//!
 //! Invariant: a slot in use has either a resident queue or a dormant session.
 
+use std::collections::VecDeque;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use menzil_model::QueueId;
 
 use super::{DormantSession, Queue};
 use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
+
+/// The number of offline sessions that stay resident after they were created or rebuilt.
+const RECENT_OFFLINE_MAX: usize = 512;
 
 /// A [`SlotMap`] of queues in which idle sessions take little memory.
 #[derive(Debug)]
@@ -27,6 +36,35 @@ pub(crate) struct QueueTable {
     page_budget: Arc<IndexMemoryBudget>,
     /// The dormant session that [`QueueTable::next_slot_to_copy`] returned last.
     last_copy: Option<Box<Queue>>,
+    /// The slots of the sessions that were most recently created or rebuilt while offline.
+    recent_offline: VecDeque<SlotIndex>,
+    /// The memory of the messages that sessions evicted when they became dormant, and that the
+    /// shard's total still includes.
+    evicted_bytes: u64,
+}
+
+/// A queue, or an offline session that is dormant.
+pub(crate) enum StoredQueue<'a> {
+    Queue(&'a Queue),
+    Offline(&'a DormantSession),
+}
+
+/// A queue in the table, or a temporary copy of a dormant session's queue.
+pub(crate) enum QueueOrCopy<'a> {
+    Queue(&'a Queue),
+    Copy(Box<Queue>),
+}
+
+impl Deref for QueueOrCopy<'_> {
+    type Target = Queue;
+
+    #[inline]
+    fn deref(&self) -> &Queue {
+        match self {
+            Self::Queue(queue) => queue,
+            Self::Copy(queue) => queue,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -49,6 +87,8 @@ impl QueueTable {
             page_entries,
             page_budget,
             last_copy: None,
+            recent_offline: VecDeque::new(),
+            evicted_bytes: 0,
         }
     }
 
@@ -68,7 +108,13 @@ impl QueueTable {
         let Some(mut queue) = self.resident.take_item(index) else {
             return;
         };
-        let Some(session) = DormantSession::take_from(&mut queue) else {
+        let session = if queue.is_idle_session() {
+            self.evicted_bytes += queue.memory.take_bytes();
+            DormantSession::take_from(&mut queue)
+        } else {
+            None
+        };
+        let Some(session) = session else {
             return self
                 .resident
                 .restore_item(index, queue.definition.id, queue);
@@ -80,6 +126,125 @@ impl QueueTable {
         if let Some(slot) = self.dormant.get_mut(position) {
             let copy = OnceLock::new();
             **slot.get_or_insert_default() = Some(DormantSlot { session, copy });
+        }
+    }
+
+    /// Records that an offline session has become resident, and compacts the least recent one.
+    fn record_resident_offline(&mut self, index: SlotIndex) {
+        self.recent_offline.push_back(index);
+        if self.recent_offline.len() > RECENT_OFFLINE_MAX
+            && let Some(oldest) = self.recent_offline.pop_front()
+            && oldest != index
+            && self
+                .values_in_slots(oldest.position(), 1)
+                .is_some_and(|mut queues| queues.any(|queue| !queue.has_consumer_or_mqtt_client()))
+        {
+            self.make_dormant_if_idle(oldest);
+        }
+    }
+
+    pub(crate) fn evicted_bytes(&self) -> u64 {
+        self.evicted_bytes
+    }
+
+    /// Returns the message memory that sessions have freed by becoming dormant since the last call.
+    pub(crate) fn take_evicted_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted_bytes)
+    }
+
+    /// Like [`QueueTable::get_by_slot`], but does not rebuild an offline session.
+    #[inline]
+    pub(crate) fn get_stored(&self, index: SlotIndex, id: QueueId) -> Option<StoredQueue<'_>> {
+        if let Some(queue) = self.resident.get_by_slot(index, id) {
+            return Some(StoredQueue::Queue(queue));
+        }
+        match self.offline_dormant(index, id) {
+            Some(session) => Some(StoredQueue::Offline(session)),
+            None => self.copy_of_dormant(index, id).map(StoredQueue::Queue),
+        }
+    }
+
+    /// Returns the session in this slot if it has this ID, and is dormant and offline.
+    #[inline]
+    pub(crate) fn offline_dormant(&self, index: SlotIndex, id: QueueId) -> Option<&DormantSession> {
+        let slot = self.dormant.get(index.position())?.as_deref()?.as_ref()?;
+        (slot.session.id == id && !slot.session.is_connected()).then_some(&slot.session)
+    }
+
+    /// Like [`QueueTable::offline_dormant`], but returns a mutable reference.
+    #[inline]
+    pub(crate) fn offline_dormant_mut(
+        &mut self,
+        index: SlotIndex,
+        id: QueueId,
+    ) -> Option<&mut DormantSession> {
+        self.offline_dormant(index, id)?;
+        self.resident.record_change(index);
+        let slot = self
+            .dormant
+            .get_mut(index.position())?
+            .as_deref_mut()?
+            .as_mut()?;
+        slot.copy.take();
+        Some(&mut slot.session)
+    }
+
+    /// Like [`QueueTable::get`], but keeps no copy of an offline session.
+    #[inline]
+    pub(crate) fn get_or_copy(&self, id: &QueueId) -> Option<QueueOrCopy<'_>> {
+        Some(match self.get_stored(self.slot_of(id)?, *id)? {
+            StoredQueue::Queue(queue) => QueueOrCopy::Queue(queue),
+            StoredQueue::Offline(session) => self.temporary_copy_of(session),
+        })
+    }
+
+    /// Reads a queue as [`QueueTable::get_or_copy`] does.
+    pub(crate) fn inspect<T>(&self, id: QueueId, read: impl FnOnce(&Queue) -> T) -> Option<T> {
+        self.get_or_copy(&id).map(|queue| read(&queue))
+    }
+
+    #[cold]
+    fn temporary_copy_of(&self, session: &DormantSession) -> QueueOrCopy<'_> {
+        QueueOrCopy::Copy(Box::new(self.copy_dormant_queue(session)))
+    }
+
+    /// Iterates over the resident queues, and over temporary copies of the selected dormant sessions.
+    pub(crate) fn iter_with_copies(
+        &self,
+        is_selected: impl Fn(&DormantSession) -> bool,
+    ) -> impl Iterator<Item = QueueOrCopy<'_>> {
+        let dormant = self
+            .dormant_in_slots(0, usize::MAX)
+            .filter(move |session| is_selected(session))
+            .map(|session| self.temporary_copy_of(session));
+        self.resident
+            .values()
+            .map(QueueOrCopy::Queue)
+            .chain(dormant)
+    }
+
+    /// Returns the IDs of all queues except dormant sessions.
+    pub(crate) fn non_dormant_ids(&self) -> Vec<QueueId> {
+        self.resident.keys().copied().collect()
+    }
+
+    /// Returns the number of queues that are resident, or of which a copy is kept.
+    pub(crate) fn expanded_count(&self) -> usize {
+        let copies = self
+            .dormant
+            .iter()
+            .filter_map(|dormant_box| dormant_box.as_deref()?.as_ref()?.copy.get());
+        self.resident.values().count() + copies.count()
+    }
+
+    /// Checks each dormant session against the queue that lookups return for it; for tests.
+    pub(crate) fn check_invariants(&self) {
+        for slot in self
+            .dormant
+            .iter()
+            .filter_map(|dormant_box| dormant_box.as_deref()?.as_ref())
+        {
+            slot.session.check_invariants(self.cached_copy_of(slot));
         }
     }
 
@@ -122,6 +287,9 @@ impl QueueTable {
         let mut queue = copy
             .into_inner()
             .unwrap_or_else(|| Box::new(self.copy_dormant_queue(&session)));
+        if !session.is_connected() {
+            self.record_resident_offline(index);
+        }
         if let Some(resident) = queue.role.session_mut() {
             // Keep the original list rather than its copy, to avoid fragmenting the heap.
             resident.subscriptions = session.subscriptions;
@@ -133,6 +301,12 @@ impl QueueTable {
     /// Returns a copy of a dormant session's queue that the table does not keep.
     pub(crate) fn copy_dormant_queue(&self, session: &DormantSession) -> Queue {
         session.to_queue(self.page_entries, Arc::clone(&self.page_budget))
+    }
+
+    /// Returns the session with this ID if it is dormant.
+    pub(crate) fn dormant(&self, id: QueueId) -> Option<&DormantSession> {
+        self.dormant_in_slots(self.slot_of(&id)?.position(), 1)
+            .next()
     }
 
     pub(crate) fn slot_of(&self, id: &QueueId) -> Option<SlotIndex> {
@@ -182,7 +356,12 @@ impl QueueTable {
     pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
         // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
-        self.resident.insert(id, queue)
+        let is_session = queue.role.session().is_some();
+        let index = self.resident.insert(id, queue);
+        if is_session {
+            self.record_resident_offline(index);
+        }
+        index
     }
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
@@ -212,8 +391,8 @@ impl QueueTable {
             .chain(dormant.map(|session| &session.id))
     }
 
-    /// Iterates over all queues. This copies every dormant session; prefer
-    /// [`QueueTable::iter_non_dormant`] where a session without messages does not matter.
+    /// Iterates over all queues. This keeps a copy of every dormant session, so it is for the
+    /// checks of invariants.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueueId, &Queue)> {
         let dormant = self
             .dormant

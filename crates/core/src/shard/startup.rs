@@ -70,6 +70,9 @@ impl Shard {
                 // Entries whose arrival time was not stored have arrived by now at the latest.
                 queue.record_recovered_arrivals(self.queues.arrival_second);
                 queue.reset_counters();
+                if self.queues.is_replicated {
+                    queue.commit_wait.hold_deliveries_until_commit();
+                }
                 if !queue.holds_delayed_messages() {
                     queue.finish_recovery(cx.now);
                 }
@@ -137,6 +140,14 @@ impl Shard {
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
+            if let Some(session) = self.queues.by_id.dormant(id) {
+                // A session within its limits needs only its timer, which `recover_sessions` sets.
+                if !session.would_exceed_length_limit(0, 0) {
+                    continue;
+                }
+                // Unlike the lookups below, this limits the number of rebuilt sessions.
+                self.queues.by_id.get_mut(&id);
+            }
             if self
                 .queues
                 .by_id

@@ -95,6 +95,8 @@ impl Follower {
             self.counts.new.insert(index);
             self.shard.follow(index, fact, &mut self.counts);
             while self.shard.finish_following(&mut self.counts) {}
+            // A follower with many sessions may compact one between any two facts.
+            self.shard.compact_idle_sessions(0);
             if !is_chunk {
                 self.counts.new.remove(&index);
             }

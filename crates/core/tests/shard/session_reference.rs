@@ -434,6 +434,10 @@ impl Reference {
             }
             Step::Crash { .. } => {}
         }
+        // Sessions are dormant before about half of the steps.
+        if self.world.log.records.len().is_multiple_of(2) {
+            self.world.shard.compact_idle_sessions(0);
+        }
         self.world.shard.check_invariants();
     }
 

@@ -35,6 +35,18 @@ impl Default for EarliestExpiry {
 }
 
 impl EarliestExpiry {
+    /// Passes each field to `visit` as a number, so that a dormant session can save or restore it.
+    pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        // `NEVER` becomes 0, which takes one byte.
+        let mut earliest = self.earliest.wrapping_add(1);
+        let mut in_order = self.in_order.into();
+        visit(&mut earliest);
+        visit(&mut self.latest);
+        visit(&mut in_order);
+        self.earliest = earliest.wrapping_sub(1);
+        self.in_order = in_order != 0;
+    }
+
     /// Updates the bound with the expiry time of an inserted entry.
     pub(super) fn record_insert(&mut self, expires_at: Option<u64>) {
         let Some(expires_at) = expires_at else { return };

@@ -118,7 +118,7 @@ impl QueueIndex {
         entries
     }
 
-    fn may_encode_transient_entries(&self) -> bool {
+    pub(super) fn may_encode_transient_entries(&self) -> bool {
         !self.durable || self.page_budget.has_paged_out_messages()
     }
 

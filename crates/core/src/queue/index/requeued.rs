@@ -65,7 +65,11 @@ impl QueueIndex {
     }
 
     /// Inserts sorted queue entries as index pages of equal size before the page `page_index`.
-    fn insert_as_index_pages(&mut self, page_index: usize, mut entries: Vec<LoadedItem>) {
+    pub(super) fn insert_as_index_pages(
+        &mut self,
+        page_index: usize,
+        mut entries: Vec<LoadedItem>,
+    ) {
         // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
         for loaded in &mut entries {
             loaded.is_loading = false;

@@ -79,7 +79,14 @@ impl Queues {
         mut item: QueueItem,
         message: &mut Option<Arc<Message>>,
     ) {
-        let Some(queue) = self.by_id.get_mut(&target.queue) else {
+        // A lookup by slot also compares the ID, so the default slot finds no queue.
+        let slot = self.by_id.slot_of(&target.queue).unwrap_or_default();
+        if let Some(session) = self.by_id.offline_dormant_mut(slot, target.queue)
+            && session.append(&item, self.arrival_second)
+        {
+            return;
+        }
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, target.queue) else {
             // The queue no longer exists, so release the entry's reference to the journal record.
             self.pending_releases.add_removed_entry(&item);
             return;

@@ -111,8 +111,11 @@ impl Queues {
 
     /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
     pub(crate) fn journal_all_dead_letters(&mut self) {
-        for id in self.durable_queues() {
+        let mut ids = self.by_id.non_dormant_ids();
+        ids.sort_unstable();
+        for id in ids {
             if let Some(queue) = self.by_id.get_mut(&id)
+                && queue.definition.durable
                 && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
             {
                 for (sequence, reason) in pending_letters.take_entries_to_journal() {

@@ -96,7 +96,7 @@ impl Shard {
             consumers: self.clients.consumers.len() as u64,
             subscriptions: self.subscription_count(),
             retained_topics: self.retained_count(),
-            content_bytes: self.queues.content_memory.used_bytes(),
+            content_bytes: self.queues.message_memory_bytes(),
             index_bytes: self.queues.page_budget.bytes_in_memory(),
             index_scratch_bytes: self.queues.page_budget.bytes_on_disk(),
             ..Summary::default()
@@ -115,10 +115,11 @@ impl Shard {
         let Some(page) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
-        // Dormant MQTT sessions are idle, have no messages, and are stored apart in a compact form.
+        // Dormant MQTT sessions are stored apart in a compact form.
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
             summary.sessions += 1;
-            if session.connection.is_some() {
+            summary.session_messages += session.backlog().count;
+            if session.is_connected() {
                 summary.sessions_connected += 1;
             }
         }

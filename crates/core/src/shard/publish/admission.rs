@@ -15,7 +15,7 @@ use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
 use crate::publish_rules::PendingTotals;
-use crate::queue::{Overflow, Queue};
+use crate::queue::{Overflow, Queue, StoredQueue};
 use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::deduplicate::{
@@ -355,10 +355,21 @@ impl AdmissionChecker<'_> {
         pending: &mut PendingEntries,
     ) {
         for entry in &admission.entries {
-            if let Some(queue) = self.queues.by_id.get(&entry.queue)
-                && (pending.is_transaction || queue.has_length_limit())
-            {
-                let size = queue.message_size_for_limit(&publish.message);
+            let slot = self.queues.by_id.slot_of(&entry.queue).unwrap_or_default();
+            let size = match self.queues.by_id.get_stored(slot, entry.queue) {
+                Some(StoredQueue::Queue(queue))
+                    if pending.is_transaction || queue.has_length_limit() =>
+                {
+                    Some(queue.message_size_for_limit(&publish.message))
+                }
+                Some(StoredQueue::Offline(session)) => {
+                    let size = publish.message.total_bytes();
+                    (pending.is_transaction || session.would_exceed_length_limit(1, size))
+                        .then_some(size)
+                }
+                Some(StoredQueue::Queue(_)) | None => None,
+            };
+            if let Some(size) = size {
                 pending.add(entry.queue, entry.sequence, size, entry.durable);
             }
         }

@@ -52,8 +52,8 @@ impl Shard {
     #[doc(hidden)]
     pub fn view_oldest_of_session(&self, client_id: &[u8]) -> OldestEntriesView {
         let id = self.session_queue(client_id);
-        let queue = id.and_then(|id| self.queues.by_id.get(&id));
-        queue.map(OldestEntriesView::from_queue).unwrap_or_default()
+        id.and_then(|id| self.queues.by_id.inspect(id, OldestEntriesView::from_queue))
+            .unwrap_or_default()
     }
 }
 

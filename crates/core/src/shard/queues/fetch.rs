@@ -106,7 +106,7 @@ impl Shard {
     /// Bytes of the queued messages in memory that count against the limit, and of the entries
     /// that the readers of streams share.
     pub fn content_bytes(&self) -> u64 {
-        self.queues.content_memory.used_bytes() + self.shared_stream_bytes()
+        self.queues.message_memory_bytes() + self.shared_stream_bytes()
     }
 
     /// Replaces [`crate::shard::ShardSettings::content_bytes_max`], and frees what is over the new
@@ -119,6 +119,11 @@ impl Shard {
 }
 
 impl Queues {
+    /// Returns the memory that the messages of all queues use.
+    pub(crate) fn message_memory_bytes(&self) -> u64 {
+        self.content_memory.used_bytes() - self.by_id.evicted_bytes()
+    }
+
     /// Whether the queue's next message is in memory. Requests a disk read if it is not, or if few
     /// prefetched messages remain.
     #[inline]
@@ -217,6 +222,8 @@ impl Queues {
     /// Idle queues go first. If that is not enough, pages out the messages of `active_queue`.
     #[cold]
     fn evict_messages(&mut self, active_queue: QueueId) {
+        self.content_memory
+            .subtract_evicted_bytes(self.by_id.take_evicted_bytes());
         // Two passes are allowed, because the first skips the recently used queues.
         let mut attempts = 2 * self.content_memory.eviction_list_len();
         while self.content_memory.is_over_limit() && attempts > 0 {

@@ -17,8 +17,8 @@ impl Shard {
     /// publisher's node.
     pub fn set_replicated(&mut self) {
         self.queues.is_replicated = true;
-        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
-        for id in ids {
+        // `recover_state` does the same for dormant sessions, which it has to rebuild anyway.
+        for id in self.queues.by_id.non_dormant_ids() {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.commit_wait.hold_deliveries_until_commit();
             }
@@ -40,8 +40,7 @@ impl Shard {
             return;
         }
         self.queues.has_quorum_priorities = is_enabled;
-        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
-        for id in ids {
+        for id in self.queues.by_id.non_dormant_ids() {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.set_quorum_priorities(is_enabled);
             }

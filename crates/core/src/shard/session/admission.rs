@@ -14,6 +14,7 @@ use crate::mqtt::{
     DeliveryFlags, SessionConnection, SessionTarget, SharedSubscriptionGroup, TopicNotes,
 };
 use crate::publish_rules as rules;
+use crate::queue::StoredQueue;
 use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
 use crate::shard::queues::{QueueRef, Queues};
 
@@ -82,11 +83,11 @@ impl AdmissionChecker<'_> {
         target: &SessionTarget,
         is_stored: bool,
     ) -> Option<Entry> {
-        let queue = self.queues.by_id.get_by_slot(target.slot, target.session)?;
-        let session = queue.role.session()?;
+        let stored = self.queues.by_id.get_stored(target.slot, target.session)?;
         let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
-        let is_connected = session.connection.is_some();
+        let is_connected =
+            matches!(stored, StoredQueue::Queue(queue) if queue.has_consumer_or_mqtt_client());
         if rules::drops_while_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
             self.queues.count_qos0_dropped_offline(target.session_ref());
             return None;
@@ -99,6 +100,20 @@ impl AdmissionChecker<'_> {
             shared: false,
         };
         let pending_totals = pending.totals_of(target.session);
+        let bytes = outgoing.message.total_bytes();
+        let queue = match stored {
+            StoredQueue::Queue(queue) => queue,
+            StoredQueue::Offline(session) => {
+                let entry = session.new_durable_entry(flags, cx.now, outgoing.ttl, bytes);
+                if entry.is_some() && is_stored && pending_totals.count == 0 {
+                    return entry;
+                }
+                // Unlike an immutable lookup, this limits the number of rebuilt sessions.
+                &*self.queues.by_id.get_by_ref_mut(target.session_ref())?
+            }
+        };
+        let client = queue.role.session()?.connection;
+
         // An entry's sequence contains its delivery flags. This provisional sequence shows whether
         // the entry can be sent now, which decides the flag `was_sent_on_arrival` of the final
         // sequence.
@@ -108,9 +123,9 @@ impl AdmissionChecker<'_> {
                 .clients
                 .connection_ready_for_delivery(queue, next)
                 .is_some();
-        let bytes = outgoing.message.total_bytes();
+
         if !can_send_now && rules::is_session_full(queue, pending_totals, bytes) {
-            self.refuse_for_full_session(target, session.connection, pending_totals.count);
+            self.refuse_for_full_session(target, client, pending_totals.count);
             return None;
         }
 

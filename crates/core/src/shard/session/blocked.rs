@@ -110,11 +110,12 @@ impl Shard {
         self.monitoring.queue_block(target.session).is_some()
             && self
                 .queues
-                .find_session(target.session)
-                .is_some_and(|session| {
+                .by_id
+                .get_or_copy(&target.session)
+                .is_some_and(|queue| {
                     rules::drops_while_offline(
                         qos.min(target.options.qos()),
-                        session.connection.is_some(),
+                        queue.has_consumer_or_mqtt_client(),
                         self.settings.sessions.queue_qos0,
                     )
                 })

@@ -309,9 +309,13 @@ impl SessionSettings {
     /// Returns the name of the exchange that connects the session to AMQP.
     pub(super) fn exchange_name_for(&self, queues: &Queues, session: QueueId) -> &[u8] {
         for exchange in &self.other_exchanges {
-            if let Some(session) = queues.find_session(session)
-                && session.state.exchange.as_ref() == Some(exchange)
-            {
+            let chosen = match queues.by_id.dormant(session) {
+                Some(dormant) => dormant.exchange.as_ref(),
+                None => queues
+                    .find_session(session)
+                    .and_then(|session| session.state.exchange.as_ref()),
+            };
+            if chosen == Some(exchange) {
                 return exchange.as_bytes();
             }
         }

@@ -105,6 +105,7 @@ impl Shard {
             }
             if self.resumption.pending_owner_of(id).is_some() {
                 self.handle_shared_member_disconnect(cx, id);
+                self.queues.reset_queue_timer(id);
             } else {
                 self.mark_session_offline(cx, id);
             }

@@ -21,7 +21,7 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::queue::{Queue, QueueItem};
+use crate::queue::{DormantSession, Queue, QueueItem, StoredQueue};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
@@ -194,10 +194,18 @@ impl Sessions {
         target: &SessionTarget,
         entry: &Entry,
     ) {
+        let mut item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
+        if let Some(session) = queues
+            .by_id
+            .offline_dormant_mut(target.slot, target.session)
+            && session.stays_dormant_with(entry, now)
+            && session.append(&item, queues.arrival_second)
+        {
+            return;
+        }
         let Some(queue) = queues.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
-        let mut item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
         if queues.is_replicated {
             queue.keep_transient_entry_decoded(&mut item);
         }
@@ -250,7 +258,8 @@ impl Queues {
         let mut immediate = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
-            let queue = self.by_id.get_by_slot(target.slot, target.session);
+            // The client of a dormant session is offline, or has no queued messages.
+            let queue = self.by_id.get_non_dormant(target.slot, target.session);
             let flags = delivery_flags_for(publish, target);
             match queue.and_then(|queue| clients.connection_for_immediate_qos0(queue, flags)) {
                 Some(client) => immediate.push((*target, client)),
@@ -270,7 +279,12 @@ impl Queues {
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
     ) -> Option<FastPathAction> {
-        let queue = self.by_id.get_by_slot(target.slot, target.session)?;
+        let queue = match self.by_id.get_stored(target.slot, target.session)? {
+            StoredQueue::Queue(queue) => queue,
+            StoredQueue::Offline(session) => {
+                return action_for_dormant_session(session, settings, now, publish, target);
+            }
+        };
         let flags = delivery_flags_for(publish, target);
         // The fast path adds only one entry, so no other entry is pending.
         let pending_count = 0;
@@ -505,6 +519,25 @@ fn needs_general_path(publish: &TopicPublish<'_>, route: &TopicRoute) -> bool {
     // facts that only the general path writes.
     let needs_other_facts = publish.retain || (publish.qos == 2 && route.has_durable_recipient);
     !reaches_only_sessions || needs_other_facts
+}
+
+/// Decides what to do with a PUBLISH for an offline session that is dormant; `None` if the general
+/// path must decide.
+fn action_for_dormant_session(
+    session: &DormantSession,
+    settings: &SessionSettings,
+    now: u64,
+    publish: &TopicPublish<'_>,
+    target: &SessionTarget,
+) -> Option<FastPathAction> {
+    let flags = delivery_flags_for(publish, target);
+    let is_connected = false;
+    if rules::drops_while_offline(flags.qos, is_connected, settings.queue_qos0) {
+        return Some(FastPathAction::Drop);
+    }
+    session
+        .new_durable_entry(flags, now, publish.ttl(), publish.total_bytes())
+        .map(FastPathAction::Enqueue)
 }
 
 /// Returns the QoS and flags with which a session receives a PUBLISH.

@@ -224,6 +224,9 @@ impl Shard {
         entries: &[HandoffEntry],
         messages: &[Arc<Message>],
     ) {
+        if entries.iter().all(|entry| entry.message_position.is_none()) {
+            return;
+        }
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };

@@ -4,10 +4,12 @@ use crate::memory::SlotIndex;
 use crate::shard::Shard;
 
 impl Shard {
-    /// Compacts the sessions without messages in some slots of the queue table, starting at `from`.
+    /// Compacts the idle sessions in some slots of the queue table, starting at `from`.
     /// Returns where to continue, or `None` at the end. This changes nothing but the memory in use.
     #[doc(hidden)]
     pub fn compact_idle_sessions(&mut self, from: usize) -> Option<usize> {
+        // A broadcast leaves this buffer with room for every session.
+        self.sessions.fast_path_actions = Vec::new();
         let table = &mut self.queues.by_id;
         let end = table.slot_count().min(from.saturating_add(SLOTS_PER_CALL));
         for position in from..end {
@@ -20,6 +22,12 @@ impl Shard {
     #[doc(hidden)]
     pub fn dormant_session_count(&self) -> usize {
         self.queues.by_id.dormant_in_slots(0, usize::MAX).count()
+    }
+
+    /// Returns the number of queues and sessions that take the memory of a whole queue.
+    #[doc(hidden)]
+    pub fn expanded_queue_count(&self) -> usize {
+        self.queues.by_id.expanded_count()
     }
 
     /// Records `current` as the session whose client last connected, subscribed or disconnected,

@@ -89,7 +89,12 @@ pub struct RetainedSlice {
 impl Shard {
     /// Returns all sessions, sorted by client identifier.
     pub fn sessions(&self) -> Vec<SessionSummary> {
-        let mut summaries: Vec<_> = self.queues.by_id.values().filter_map(summary_of).collect();
+        let mut summaries: Vec<_> = self
+            .queues
+            .by_id
+            .iter_with_copies(|_| true)
+            .filter_map(|queue| summary_of(&queue))
+            .collect();
         summaries.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
         summaries
     }
@@ -113,7 +118,9 @@ impl Shard {
 
     /// Returns the session with this client identifier.
     pub fn view_session(&self, client_id: &[u8]) -> Option<SessionSummary> {
-        summary_of(self.sessions.queue_of_client(&self.queues, client_id)?)
+        self.queues
+            .by_id
+            .inspect(self.session_id(client_id)?, summary_of)?
     }
 
     /// Returns the queue of a client's session, for [`Shard::peek`].
@@ -123,11 +130,11 @@ impl Shard {
 
     /// Returns a session's first `count` subscriptions, sorted by filter.
     pub fn view_subscriptions(&self, client_id: &[u8], count: usize) -> Option<Vec<Subscription>> {
-        let session = self
-            .sessions
-            .queue_of_client(&self.queues, client_id)?
-            .role
-            .session()?;
+        let queue = self
+            .queues
+            .by_id
+            .get_or_copy(&self.session_id(client_id)?)?;
+        let session = queue.role.session()?;
         let subscriptions = session
             .subscriptions
             .iter()

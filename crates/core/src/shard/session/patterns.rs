@@ -75,7 +75,7 @@ impl Queues {
     ) {
         let channel = topic_to_channel(topic);
         let steps_of = |target: &SessionTarget| {
-            let session = self.session(target.session_ref());
+            let session = self.session_unless_offline_dormant(target.session_ref());
             session.map_or(0, |session| session.pattern_matching_cost(&channel))
         };
 
@@ -112,7 +112,7 @@ impl Queues {
         let channel = topic_to_channel(topic);
         let mut total_steps = 0;
         route.sessions.retain(|target| {
-            let Some(session) = self.session(target.session_ref()) else {
+            let Some(session) = self.session_unless_offline_dormant(target.session_ref()) else {
                 return true;
             };
             let pattern_count = session.redis_patterns.as_deref().map_or(0, <[_]>::len) as u64;

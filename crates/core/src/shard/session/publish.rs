@@ -542,7 +542,12 @@ impl Queues {
     /// Counts a QoS 0 message that is dropped because the client is offline.
     pub(super) fn count_qos0_dropped_offline(&mut self, session_ref: QueueRef) {
         self.counters.session_offline_dropped += 1;
-        if let Some(session) = self.session_mut(session_ref) {
+        if let Some(session) = self
+            .by_id
+            .offline_dormant_mut(session_ref.slot, session_ref.id)
+        {
+            session.count_dropped_offline();
+        } else if let Some(session) = self.session_mut(session_ref) {
             session.dropped_offline += 1;
         }
     }

@@ -69,7 +69,8 @@ impl Shard {
 
     /// Returns the client identifier, owner and connection of a session.
     pub fn session_client(&self, id: QueueId) -> Option<SessionClient> {
-        let session = self.queues.by_id.get(&id)?.role.session()?;
+        let queue = self.queues.by_id.get_or_copy(&id)?;
+        let session = queue.role.session()?;
         Some(SessionClient {
             session: id,
             client_id: session.client_id.clone(),
@@ -119,7 +120,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let Some(queue) = self.queues.by_id.get(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         let Some(session) = queue.role.session().filter(|session| session.user != user) else {
@@ -153,7 +154,7 @@ impl Shard {
         let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
-        let subscriptions = match self.queues.session(session_ref) {
+        let subscriptions = match self.queues.session_mut(session_ref) {
             Some(session) => session.subscriptions.iter().cloned().collect(),
             None => Vec::new(),
         };
@@ -456,7 +457,7 @@ impl Shard {
         session_ref: QueueRef,
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
-        if let Some(session) = self.queues.session(session_ref)
+        if let Some(session) = self.queues.session_mut(session_ref)
             && let Some(will) = &session.state.will
             && !may_write(
                 TopicNotes::read(will.message.notes())
@@ -485,8 +486,12 @@ impl Sessions {
     ) {
         if self.has_topic_rights {
             sessions.retain(|target| {
-                let session = queues.session(target.session_ref());
-                let rights = session.and_then(|session| session.rights.as_deref());
+                let rights = match queues.by_id.offline_dormant(target.slot, target.session) {
+                    Some(session) => session.rights.as_deref(),
+                    None => queues
+                        .session(target.session_ref())
+                        .and_then(|session| session.rights.as_deref()),
+                };
                 rights.is_none_or(|rights| rights.may_read(topic))
             });
         }

@@ -116,7 +116,9 @@ impl Shard {
         mut route: TopicRoute,
     ) {
         route.sessions.retain(|target| {
-            let session = self.queues.session(target.session_ref());
+            let session = self
+                .queues
+                .session_unless_offline_dormant(target.session_ref());
             session.is_some_and(|session| session.connection.is_some())
         });
         let publish = system_publish(topic, value);
@@ -172,9 +174,12 @@ impl Shard {
         let Some(queues) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
-        // Dormant sessions are idle, have no messages, and are stored apart in a compact form.
+        // Dormant sessions are stored apart in a compact form.
         for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
-            stats.add_session(session.connection.is_some(), &session.subscriptions);
+            let backlog = session.backlog();
+            stats.messages += backlog.count;
+            stats.payload_bytes += backlog.body_bytes;
+            stats.add_session(session.is_connected(), &session.subscriptions);
         }
         for queue in queues {
             if queue.role.session().is_none() && queue.role.shared_subscription_filter().is_none() {

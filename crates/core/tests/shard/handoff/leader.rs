@@ -195,6 +195,7 @@ impl Leader {
     /// Exports the shard with these connections.
     pub(super) fn export(&mut self, connections: &[u64]) -> Vec<u8> {
         let ids: Vec<_> = connections.iter().map(|one| self.id(*one)).collect();
+        self.shard.compact_idle_sessions(0);
         let export = self
             .shard
             .export_after_copy(self.copy.take(), &ids, &mut self.log);
@@ -226,6 +227,7 @@ impl Leader {
         if has_restarted {
             shard = self.loaded_from_checkpoint(&shard);
         }
+        shard.compact_idle_sessions(0);
         let mut log = self.log.clone();
         log.references = references_of(&shard, log.records.len());
         shard.set_replicated();

@@ -279,7 +279,7 @@ impl TraceRecorder {
         id: QueueId,
         topic: Option<&Bytes>,
     ) -> Option<Arc<Place>> {
-        let queue = queues.by_id.get(&id)?;
+        let queue = queues.by_id.get_or_copy(&id)?;
         let queue_name = || queue.definition.name.clone();
         let (kind, name) = match &queue.role {
             QueueRole::Classic => (PlaceKind::Queue, queue_name()),

@@ -26,6 +26,9 @@ use crate::stream::ReaderProtocol;
 /// The typical encoded size of an entry, a delivery or a deduplication key.
 const ENTRY_BYTES: u64 = 24;
 
+/// The estimated size of the arrival time of an entry in a dormant session.
+const ARRIVAL_TIME_BYTES: u64 = 3;
+
 /// The typical encoded size of a queue, a connection, a channel or a consumer.
 const OBJECT_BYTES: u64 = 64;
 
@@ -86,6 +89,10 @@ impl Shard {
             if let ChannelMode::Transaction(transaction) = &channel.mode {
                 bytes += transaction.bytes;
             }
+        }
+        for session in self.queues.by_id.dormant_in_slots(0, usize::MAX) {
+            bytes += session.redelivered_count() * ENTRY_BYTES
+                + session.backlog().count * ARRIVAL_TIME_BYTES;
         }
 
         for queue in self

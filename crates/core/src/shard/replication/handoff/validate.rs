@@ -86,8 +86,8 @@ impl Validator<'_> {
         let are_known = shard
             .queues
             .by_id
-            .values()
-            .all(|queue| self.is_expected(queue));
+            .iter_with_copies(|session| state.queue(session.id).is_none())
+            .all(|queue| self.is_expected(&queue));
         ensure(are_known, "a queue is unknown to the old leader")?;
         self.check_connections()?;
         self.check_consumers()?;
@@ -254,7 +254,8 @@ impl Validator<'_> {
     }
 
     fn check_queue(&mut self, moved: &MovedQueue) -> CheckResult {
-        let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
+        let queue = self.shard.queues.by_id.get_or_copy(&moved.id);
+        let Some(queue) = queue.as_deref() else {
             // A queue may be missing if it was exclusive to a connection that does not move, and
             // was deleted with that connection. A store may be missing because its auto-delete
             // exchange was deleted as a result.

@@ -69,7 +69,7 @@ impl Shard {
         if !self.resumption.has_pending_amqp_clients() {
             return;
         }
-        for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
+        for id in self.queues.by_id.non_dormant_ids() {
             if let Some(queue) = self.queues.by_id.get_mut(&id)
                 && queue.consumers.is_ordered()
             {
