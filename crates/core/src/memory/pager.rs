@@ -7,8 +7,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use menzil_model::Message;
 use menzil_model::fact::{Origin, Packed};
+use menzil_model::{Message, QueueId};
 
 use crate::api::is_paged;
 
@@ -35,6 +35,12 @@ pub trait Pager: fmt::Debug + Send + Sync {
     /// Stores a message for one queue entry. Returns its location, whose index has the
     /// [`crate::PAGED`] bit set, or `None` if there is no room.
     fn store(&self, message: &Arc<Message>) -> Option<Origin>;
+
+    /// Like [`Pager::store`], for an entry of this queue. The messages of one queue are usually
+    /// released in order, so storing them together lets their space be freed together.
+    fn store_for_queue(&self, _queue: QueueId, message: &Arc<Message>) -> Option<Origin> {
+        self.store(message)
+    }
 
     /// Increments the reference count of a paged-out message.
     fn retain(&self, origin: Origin);

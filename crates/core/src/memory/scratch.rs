@@ -10,8 +10,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use menzil_model::Message;
 use menzil_model::fact::{Origin, Packed};
+use menzil_model::{Message, QueueId};
 
 use super::pager::Pager;
 
@@ -73,8 +73,8 @@ impl IndexMemoryBudget {
     }
 
     /// Stores a message in temporary disk space; see [`Pager::store`].
-    pub(crate) fn page_out(&self, message: &Arc<Message>) -> Option<Origin> {
-        let origin = self.message_pager()?.store(message)?;
+    pub(crate) fn page_out(&self, queue: QueueId, message: &Arc<Message>) -> Option<Origin> {
+        let origin = self.message_pager()?.store_for_queue(queue, message)?;
         self.has_paged_out.store(true, Ordering::Relaxed);
         Some(origin)
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
-use menzil_model::{Message, Sequence};
+use menzil_model::{Message, QueueId, Sequence};
 
 use crate::api::{FetchRequest, is_paged};
 use crate::memory::IndexMemoryBudget;
@@ -189,14 +189,18 @@ impl LoadedItem {
     }
 
     /// Writes a memory-only message to temporary disk space. Returns the memory that this frees.
-    pub(crate) fn page_out_message(&mut self, page_budget: &IndexMemoryBudget) -> u64 {
+    pub(crate) fn page_out_message(
+        &mut self,
+        queue: QueueId,
+        page_budget: &IndexMemoryBudget,
+    ) -> u64 {
         let Some(message) = &self.content else {
             return 0;
         };
         if self.item.is_on_disk() {
             return 0;
         }
-        let Some(origin) = page_budget.page_out(message) else {
+        let Some(origin) = page_budget.page_out(queue, message) else {
             return 0;
         };
         self.item.origin = origin;

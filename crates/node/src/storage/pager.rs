@@ -9,6 +9,7 @@
 //! shard to which a file belongs.
 
 mod file;
+mod layout;
 mod reader;
 mod record;
 pub(crate) mod scratch;
@@ -21,11 +22,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use menzil_model::Message;
 use menzil_model::fact::Origin;
+use menzil_model::{Message, QueueId};
 use parking_lot::{Condvar, Mutex};
 
 use file::{Address, PagingFile, pending_cost};
+use layout::RecordNumber;
 pub(crate) use reader::{ReadRecord, shared_bytes};
 
 /// Memory of unwritten messages at which publishers wait for the writer.
@@ -80,7 +82,10 @@ struct State {
 #[derive(Debug)]
 struct StoredMessage {
     message: Weak<Message>,
+    record: RecordNumber,
     origin: Origin,
+    /// A second record, for the queues that do not share the first.
+    copy: Option<Origin>,
 }
 
 /// The state of the pager, for metrics.
@@ -136,12 +141,12 @@ impl Pager {
 
     /// Queues a message for writing, and returns its address. Returns `None` if the message must
     /// stay in memory, because it does not fit or writing is suspended.
-    fn store(&self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
+    fn store(&self, owner: u64, queue: QueueId, message: &Arc<Message>) -> Option<Origin> {
         if self.is_stalled() {
             return None;
         }
         let mut state = self.state.lock();
-        if let Some(origin) = state.retain_stored(owner, message) {
+        if let Some(origin) = state.retain_stored(owner, queue, message) {
             return Some(origin);
         }
 
@@ -150,7 +155,7 @@ impl Pager {
             return None;
         }
 
-        let origin = state.append(owner, message, bytes)?;
+        let origin = state.append(owner, queue, message, bytes)?;
         let cost = pending_cost(bytes);
         let pending_before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
         let is_first_pending = pending_before == 0;
@@ -200,7 +205,12 @@ impl State {
     }
 
     /// Adds a reference to the message if the shard has stored it already.
-    fn retain_stored(&mut self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
+    fn retain_stored(
+        &mut self,
+        owner: u64,
+        queue: QueueId,
+        message: &Arc<Message>,
+    ) -> Option<Origin> {
         let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_MIN);
         let is_same = |stored: &StoredMessage| stored.message.as_ptr() == Arc::as_ptr(message);
         let stored = match &self.last_stored {
@@ -209,12 +219,18 @@ impl State {
             _ => return None,
         };
         let address = Address::from_origin(stored.origin);
-        let file = self.files.get_mut(&address.file)?;
-        if file.owner != owner {
-            return None;
-        }
-        let is_retained = file.retain(address);
-        is_retained.then_some(stored.origin)
+        let may_share = !is_small(address.bytes)
+            || self
+                .files
+                .get_mut(&address.file)
+                .is_some_and(|file| file.layout.decide_to_share(queue, stored.record));
+        let candidates = [may_share.then_some(stored.origin), stored.copy];
+        candidates.into_iter().flatten().find(|origin| {
+            let address = Address::from_origin(*origin);
+            self.files
+                .get_mut(&address.file)
+                .is_some_and(|file| file.owner == owner && file.retain(address))
+        })
     }
 
     /// Returns the number of the file that a shard appends to, and starts a new file if necessary.
@@ -232,28 +248,52 @@ impl State {
         self.next_file
     }
 
-    fn append(&mut self, owner: u64, message: &Arc<Message>, bytes: u32) -> Option<Origin> {
+    fn append(
+        &mut self,
+        owner: u64,
+        queue: QueueId,
+        message: &Arc<Message>,
+        bytes: u32,
+    ) -> Option<Origin> {
         let number = self.file_to_append_to(owner);
         let file = self.files.get_mut(&number)?;
         let before = file.used_bytes();
-        let origin = file.append(number, message, bytes).to_origin();
+        let (address, record) = file.append(number, queue, message, bytes);
+        let origin = address.to_origin();
         self.used_bytes += file.used_bytes() - before;
-        self.last_stored = Some(StoredMessage::new(message, origin));
+        if let Some(last) = &mut self.last_stored
+            && is_small(bytes)
+            && last.message.as_ptr() == Arc::as_ptr(message)
+        {
+            last.copy = Some(origin);
+        } else {
+            self.last_stored = Some(StoredMessage::new(message, record, origin));
+        }
         if bytes >= SHARED_BYTES_MIN {
             if self.recent_large.len() >= RECENT_LARGE_MAX {
                 self.recent_large.pop_front();
             }
             self.recent_large
-                .push_back(StoredMessage::new(message, origin));
+                .push_back(StoredMessage::new(message, record, origin));
         }
         Some(origin)
     }
 }
 
+/// Whether a record is smaller than a block, and so may keep many times its size on disk.
+fn is_small(bytes: u32) -> bool {
+    u64::from(bytes) < layout::BLOCK_BYTES
+}
+
 impl StoredMessage {
-    fn new(message: &Arc<Message>, origin: Origin) -> Self {
+    fn new(message: &Arc<Message>, record: RecordNumber, origin: Origin) -> Self {
         let message = Arc::downgrade(message);
-        Self { message, origin }
+        Self {
+            message,
+            record,
+            origin,
+            copy: None,
+        }
     }
 }
 
@@ -270,7 +310,11 @@ impl menzil_core::Pager for ShardPager {
     }
 
     fn store(&self, message: &Arc<Message>) -> Option<Origin> {
-        self.pager.store(self.owner, message)
+        self.store_for_queue(QueueId(0), message)
+    }
+
+    fn store_for_queue(&self, queue: QueueId, message: &Arc<Message>) -> Option<Origin> {
+        self.pager.store(self.owner, queue, message)
     }
 
     fn retain(&self, origin: Origin) {

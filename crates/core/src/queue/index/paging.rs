@@ -4,13 +4,19 @@
 
 use std::sync::Arc;
 
-use menzil_model::Message;
+use menzil_model::{Message, QueueId};
 
 use super::QueueIndex;
 use crate::queue::item::{LoadedItem, QueueItem};
 use crate::queue::page::IndexPage;
 
 impl QueueIndex {
+    /// Sets the queue for which messages are paged out.
+    pub(crate) fn for_queue(mut self, queue: QueueId) -> Self {
+        self.queue = queue;
+        self
+    }
+
     /// Returns the memory used by messages that exist only in memory and could be paged out.
     #[inline]
     pub(crate) fn pageable_bytes(&self) -> u64 {
@@ -23,7 +29,7 @@ impl QueueIndex {
     #[cold]
     pub(super) fn insert_and_page_out(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         let mut loaded = LoadedItem::new(item, content);
-        loaded.page_out_message(&self.page_budget);
+        loaded.page_out_message(self.queue, &self.page_budget);
         self.insert_entry(loaded.item, loaded.content);
     }
 
@@ -46,11 +52,12 @@ impl QueueIndex {
         let exempt_sequences = exempt_items.map(|item| item.map(|item| item.sequence));
 
         let page_budget = Arc::clone(&self.page_budget);
+        let queue = self.queue;
         let page_out = |loaded: &mut LoadedItem| {
             if exempt_sequences.contains(&Some(loaded.sequence())) {
                 0
             } else {
-                loaded.page_out_message(&page_budget)
+                loaded.page_out_message(queue, &page_budget)
             }
         };
 

@@ -3,17 +3,16 @@
 //! Each block counts the entries whose records overlap it. Invariant: a block whose count has
 //! dropped to zero is never used again, so its space can be given back at any later time.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use menzil_core::PAGED;
-use menzil_model::Message;
 use menzil_model::fact::Origin;
+use menzil_model::{Message, QueueId};
 
-/// The unit in which disk space is given back.
-const BLOCK_BYTES: u64 = 64 << 10;
+use super::layout::{BLOCK_BYTES, Layout, RecordNumber};
 
 /// No record starts at or after this offset.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -84,15 +83,14 @@ pub(super) struct PagingFile {
     /// The number that identifies the shard to which the file belongs.
     pub(super) owner: u64,
     pub(super) handle: Handle,
-    /// The offset at which the next record starts.
-    next_offset: u64,
+    pub(super) layout: Layout,
     /// The reference count of each block.
     reference_counts: Vec<u32>,
     used_blocks: u64,
     /// Free space that is not given back yet.
     holes: Vec<Range<u64>>,
     /// Messages that are not written yet, in offset order.
-    pending: VecDeque<(Address, Arc<Message>)>,
+    pending: BTreeMap<Address, Arc<Message>>,
     pending_bytes: u64,
 }
 
@@ -101,17 +99,17 @@ impl PagingFile {
         Self {
             owner,
             handle: Handle::default(),
-            next_offset: 0,
+            layout: Layout::default(),
             reference_counts: Vec::new(),
             used_blocks: 0,
             holes: Vec::new(),
-            pending: VecDeque::new(),
+            pending: BTreeMap::new(),
             pending_bytes: 0,
         }
     }
 
     pub(super) fn has_space(&self) -> bool {
-        self.next_offset < FILE_BYTES_MAX
+        self.layout.end() < FILE_BYTES_MAX
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -123,24 +121,37 @@ impl PagingFile {
     }
 
     /// Reserves space for a message, with one reference.
-    pub(super) fn append(&mut self, file: u64, message: &Arc<Message>, bytes: u32) -> Address {
+    pub(super) fn append(
+        &mut self,
+        file: u64,
+        queue: QueueId,
+        message: &Arc<Message>,
+        bytes: u32,
+    ) -> (Address, RecordNumber) {
+        let (offset, number) = self.layout.allocate(queue, bytes.into(), |offset| {
+            let block = usize::try_from(offset / BLOCK_BYTES).unwrap_or(usize::MAX);
+            self.reference_counts
+                .get(block)
+                .is_some_and(|count| *count > 0)
+        });
         let address = Address {
             file,
-            offset: self.next_offset,
+            offset,
             bytes,
         };
-        self.next_offset = address.end();
         let blocks = address.blocks();
-        self.reference_counts.resize(blocks.end, 0);
+        if self.reference_counts.len() < blocks.end {
+            self.reference_counts.resize(blocks.end, 0);
+        }
         for count in self.reference_counts.get_mut(blocks).unwrap_or_default() {
             if *count == 0 {
                 self.used_blocks += 1;
             }
             *count += 1;
         }
-        self.pending.push_back((address, Arc::clone(message)));
+        self.pending.insert(address, Arc::clone(message));
         self.pending_bytes += pending_cost(bytes);
-        address
+        (address, number)
     }
 
     /// Whether all blocks of the record are in use, so that it is, or will be, readable.
@@ -173,8 +184,6 @@ impl PagingFile {
             let start = block * BLOCK_BYTES;
             let end = (block + 1) * BLOCK_BYTES;
             self.used_blocks -= 1;
-            // A freed block is never used again, so later records start after it.
-            self.next_offset = self.next_offset.max(end);
             match self.holes.last_mut() {
                 Some(hole) if hole.end == start => hole.end = end,
                 Some(_) | None => self.holes.push(start..end),
@@ -189,42 +198,40 @@ impl PagingFile {
 
     /// The message of a record that is not written yet.
     pub(super) fn pending_message(&self, address: Address) -> Option<&Arc<Message>> {
-        let position = self
-            .pending
-            .binary_search_by_key(&address, |(address, _)| *address);
-        self.pending.get(position.ok()?).map(|(_, message)| message)
+        self.pending.get(&address)
     }
 
-    /// The next records to write, about `bytes_max` in size, and the number of pending records that
-    /// they cover. Records that are no longer referenced are skipped.
-    pub(super) fn next_write(&self, bytes_max: u64) -> (Vec<(Address, Arc<Message>)>, usize) {
+    /// The next records to write, about `bytes_max` in size, and the pending records that they
+    /// cover. Records that are no longer referenced are skipped.
+    pub(super) fn next_write(
+        &self,
+        bytes_max: u64,
+    ) -> (Vec<(Address, Arc<Message>)>, Vec<Address>) {
         let mut records = Vec::new();
-        let mut count = 0;
+        let mut covered = Vec::new();
         let mut bytes = 0;
         for (address, message) in &self.pending {
             if bytes >= bytes_max {
                 break;
             }
-            count += 1;
+            covered.push(*address);
             bytes += pending_cost(address.bytes);
             if self.is_in_use(*address) {
                 records.push((*address, Arc::clone(message)));
             }
         }
-        (records, count)
+        (records, covered)
     }
 
-    /// Removes the first `count` pending records. Returns the memory that this frees.
-    pub(super) fn mark_written(&mut self, count: usize) -> u64 {
-        let written = self.pending.drain(..count);
-        let bytes = written
-            .map(|(address, _)| pending_cost(address.bytes))
-            .sum();
-        self.pending_bytes -= bytes;
-        if self.pending.is_empty() {
-            // Replace the empty queue to release its capacity.
-            self.pending = VecDeque::new();
+    /// Removes pending records. Returns the memory that this frees.
+    pub(super) fn mark_written(&mut self, addresses: &[Address]) -> u64 {
+        let mut bytes = 0;
+        for address in addresses {
+            if self.pending.remove(address).is_some() {
+                bytes += pending_cost(address.bytes);
+            }
         }
+        self.pending_bytes -= bytes;
         bytes
     }
 }

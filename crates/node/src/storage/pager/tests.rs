@@ -115,3 +115,81 @@ fn damage_costs_only_the_damaged_message() {
     let damaged = Err("a paging file is damaged".to_owned());
     assert_eq!(read(&pager, &origins), [damaged, Ok(message(2, 100))]);
 }
+
+#[test]
+fn a_slow_queue_does_not_keep_the_space_of_a_fast_one() {
+    for is_fan_out in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let pager = Pager::new(folder.path().to_owned(), u64::MAX / 2);
+        let shard = pager.for_shard().unwrap();
+        let mut fast = Vec::new();
+        let mut slow = Vec::new();
+        for number in 0..200 {
+            for _ in 0..49 {
+                fast.extend(shard.store_for_queue(QueueId(1), &message(0, 1000)));
+            }
+            let one = message(number, 1000);
+            if is_fan_out {
+                fast.extend(shard.store_for_queue(QueueId(1), &one));
+            }
+            slow.extend(shard.store_for_queue(QueueId(2), &one));
+        }
+        write_all(&pager).unwrap();
+        shard.release(&fast);
+        write_all(&pager).unwrap();
+        assert!(pager.usage().used_bytes < 250_000);
+        assert!(allocated_bytes(&pager) < 400_000);
+        let expected: Vec<_> = (0..200).map(|number| Ok(message(number, 1000))).collect();
+        assert_eq!(read(&pager, &slow), expected);
+    }
+}
+
+#[test]
+fn short_queues_share_blocks_and_a_fan_out_shares_records() {
+    let pager = Pager::new(PathBuf::new(), u64::MAX / 2);
+    let shard = pager.for_shard().unwrap();
+    for queue in 0..1000 {
+        shard
+            .store_for_queue(QueueId(queue), &message(0, 100))
+            .unwrap();
+    }
+    assert!(pager.usage().used_bytes < 150_000);
+    for _ in 0..1000 {
+        let one = message(0, 100);
+        let origins = [1, 2, 3].map(|queue| shard.store_for_queue(QueueId(queue), &one).unwrap());
+        assert_eq!(origins, [origins[0]; 3]);
+    }
+}
+
+#[test]
+fn interleaved_stores_writes_and_releases_damage_no_message() {
+    let folder = tempfile::tempdir().unwrap();
+    let pager = Pager::new(folder.path().to_owned(), u64::MAX / 2);
+    let shard = pager.for_shard().unwrap();
+    let mut state = 1_u32;
+    let mut random = |end: usize| {
+        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        (state >> 8) as usize % end
+    };
+    let mut stored = Vec::new();
+    for number in (0..=u8::MAX).cycle().take(3000) {
+        let one = message(number, random(6000));
+        for _ in 0..=random(2) {
+            let queue = QueueId(random(5) as u64);
+            stored.push((
+                shard.store_for_queue(queue, &one).unwrap(),
+                Arc::clone(&one),
+            ));
+        }
+        match random(6) {
+            0 => pager.write_batch(&mut Vec::new(), &mut 0).unwrap(),
+            1 => pager.reclaim_space(),
+            _ => {}
+        }
+        while stored.len() > 20 {
+            let (origin, expected) = stored.swap_remove(random(stored.len()));
+            assert_eq!(read(&pager, &[origin]), [Ok(expected)]);
+            shard.release(&[origin]);
+        }
+    }
+}

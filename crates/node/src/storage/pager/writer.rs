@@ -85,10 +85,13 @@ impl Pager {
         drop(state);
         // Closing files may take long, so it happens after the lock is released.
         drop(files_to_close);
-        for (handle, holes) in holes {
+        for (handle, mut holes) in holes {
             let Some(file) = handle.get() else { continue };
-            for hole in holes {
-                punch_hole(file, hole);
+            holes.sort_unstable_by_key(|hole| hole.start);
+            for run in holes.chunk_by(|previous, next| previous.end == next.start) {
+                if let (Some(first), Some(last)) = (run.first(), run.last()) {
+                    punch_hole(file, first.start..last.end);
+                }
             }
         }
     }
@@ -103,7 +106,7 @@ impl Pager {
             return Ok(());
         };
         *last_file = number;
-        let (records, count) = file.next_write(WRITE_BYTES as u64);
+        let (records, covered) = file.next_write(WRITE_BYTES as u64);
         let handle = Arc::clone(&file.handle);
         drop(state);
 
@@ -112,7 +115,7 @@ impl Pager {
         }
         // The file may have been closed while the lock was released.
         if let Some(file) = self.state.lock().files.get_mut(&number) {
-            let freed = file.mark_written(count);
+            let freed = file.mark_written(&covered);
             self.pending_bytes.fetch_sub(freed, Ordering::AcqRel);
         }
         Ok(())
