@@ -228,13 +228,13 @@ fn checkpoint_batch(node: &Node, shards: &mut impl Iterator<Item = Arc<ShardDriv
         if let Err(error) = add_checkpoint(node, &shard, &mut batch) {
             log_failure(&shard, &error);
         }
-        if batch.is_full() {
-            break;
+        if batch.is_full(node) {
+            install_batch(node, &mut batch);
+            return true;
         }
     }
-    let is_full = batch.is_full();
     install_batch(node, &mut batch);
-    is_full
+    false
 }
 
 fn install_batch(node: &Node, batch: &mut CheckpointBatch<Arc<ShardDriver>>) {

@@ -32,8 +32,13 @@ impl<T> CheckpointBatch<T> {
     }
 
     /// Whether the batch must be installed before another checkpoint is added.
-    pub(super) fn is_full(&self) -> bool {
-        self.checkpoints.len() >= CHECKPOINTS_MAX || self.bytes >= BYTES_MAX
+    pub(super) fn is_full(&self, node: &Node) -> bool {
+        let checkpoints_max = if *node.stopping.borrow() {
+            STOP_CHECKPOINTS_MAX
+        } else {
+            CHECKPOINTS_MAX
+        };
+        self.checkpoints.len() >= checkpoints_max || self.bytes >= BYTES_MAX
     }
 
     /// Installs the checkpoints, empties the batch, and returns the result of each.
@@ -45,5 +50,7 @@ impl<T> CheckpointBatch<T> {
 }
 
 const CHECKPOINTS_MAX: usize = 256;
+/// During a stop, no publisher waits for a batch, and fewer batches cost less.
+const STOP_CHECKPOINTS_MAX: usize = 4096;
 /// The limit on the payloads of a batch, apart from the last one.
 const BYTES_MAX: usize = 4 << 20;

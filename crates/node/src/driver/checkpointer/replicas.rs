@@ -52,7 +52,8 @@ fn checkpoint_batch(node: &Node, cluster: &Cluster, groups: &mut VecDeque<GroupI
             batch.push((group, checkpoint), freeze, payload);
         }
         // On a full disk, the next leader's commit may need the space that this batch frees.
-        if batch.is_full() || node.journal.space() == Space::Full || Instant::now() >= deadline {
+        if batch.is_full(node) || node.journal.space() == Space::Full || Instant::now() >= deadline
+        {
             break;
         }
     }
