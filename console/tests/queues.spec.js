@@ -158,7 +158,7 @@ test('a user is offered exactly what the permissions allow', async ({ page, brok
   await expect(actions).toHaveText(['Purge']);
   await expect(page.getByRole('link', { name: 'Messages' })).toBeVisible();
   await page.goto(`${broker.url}#/queues/%2F/configurable`);
-  await expect(actions).toHaveText(['Delete']);
+  await expect(actions).toHaveText(['Pause deliveries', 'Delete']);
   await expect(page.getByRole('link', { name: 'Messages' })).toHaveCount(0);
   for (const [method, path] of [
     ['DELETE', 'readable'],
