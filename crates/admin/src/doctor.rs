@@ -9,6 +9,7 @@
 mod alarms;
 mod backup;
 mod backup_history;
+mod blocks;
 mod bridges;
 mod certificates;
 mod churn;
@@ -225,6 +226,7 @@ fn run_stateless_checks(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     collections::examine(host, ingest, report);
     readings::examine(host, ingest, report);
     links::examine_upstream_references(host, report);
+    blocks::examine(host, report);
     bridges::examine(host, report);
     holds::examine(host, report);
     owners::examine(host, report);

@@ -84,7 +84,13 @@ impl Monitor {
             if self.failures.contains_key(&vhost) {
                 continue;
             }
-            let shrink_result = file.shrink(is_disk_low);
+            let shard = ingest.node.shards.get(vhost.as_bytes());
+            // A blocked collection resumes only when its file has shrunk.
+            let has_blocks = shard.as_ref().is_some_and(|shard| shard.has_blocks());
+            let shrink_result = file.shrink(is_disk_low || has_blocks);
+            if let Some(shard) = shard {
+                shard.set_database_bytes(file.bytes());
+            }
             let outcome = match file.damage() {
                 Some(damage) if ingest.node.cluster.is_some() => {
                     files::discard_for_refetch(&file, &damage)

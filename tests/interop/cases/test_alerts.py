@@ -235,7 +235,8 @@ def test_a_queue_that_grows_until_an_alarm(scene, node):
     scene.play(2, lambda: scene.publish("", 4900))
     scene.play(6, lambda: scene.publish("", 300), grows)
     node.watermarks(memory_high_watermark=0)
-    scene.play(5, lambda: None, grows, '"MenzilWatermarkNear"', '"MenzilPublishersBlocked"')
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": 1})
+    scene.play(5, lambda: None, grows, '"MenzilWatermarkNear"', '"MenzilPublishersBlocked"', '"MenzilBacklogBlocked"')
     scene.judge()
 
 

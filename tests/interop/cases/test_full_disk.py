@@ -192,6 +192,8 @@ def test_space_that_somebody_else_took_and_gave_back(node, small_disk, until):
 def test_the_alarm_comes_before_the_disk_is_full_and_a_purge_ends_it(node, small_disk, until):
     declare(node)
     publisher = Publisher(node)
+    # A connection that also consumes is only throttled before the alarm.
+    publisher.conn.call(publisher.channel, "basic.get", queue="q")
     while not publisher.blocked:
         publisher.publish()
         publisher.note(publisher.conn.read())

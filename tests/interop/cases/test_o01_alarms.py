@@ -1,5 +1,4 @@
-"""O01: an alarm blocks who publishes and nobody else, until the last one ends. Before that, who publishes to a
-queue that grows is slowed."""
+"""O01: an alarm blocks who publishes and nobody else, until the last one ends."""
 
 import select
 
@@ -88,43 +87,6 @@ def test_mqtt_publishers_are_not_read_and_subscribers_are(node):
     node.watermarks(memory_high_watermark=0.6)
     publisher.ack(rawmqtt.PUBACK)
     assert subscriber.payloads(1) == [b"waits"]
-
-
-def test_near_a_watermark_only_who_feeds_a_growing_queue_is_slowed(node, until):
-    culprit, innocent = node.amqp("grows", confirms=True), node.amqp("drained", confirms=True)
-    marks = node.watermarks(disk_free_limit=node.watermarks()["disk_free"] * 2 // 3)
-    assert marks["alarms"] == [] and node.metrics()["menzil_watermark_near"] == 1
-
-    def publish(conn, queue):
-        settled_publish(conn, 1, "", queue, b"x" * 4 * MIB)
-        return node.metrics()["menzil_connections_slowed"]
-
-    innocent.call(1, "basic.consume", queue="drained", no_ack=True)
-    for _ in range(3):
-        assert publish(innocent, "drained") == 0
-        innocent.expect(1, "basic.deliver")
-    until(lambda: publish(culprit, "grows") == 1, "the one whose queue grows waits")
-    assert publish(innocent, "drained") <= 1
-    assert culprit.drain(0.01) == [], "slowed is not blocked"
-    node.watermarks(disk_free_limit=0)
-    assert publish(culprit, "grows") == 0
-
-
-@pytest.mark.parametrize("grows", ["unacknowledged", "retained"])
-def test_so_is_who_feeds_what_grows_beside_a_backlog(node, until, grows):
-    conn, client = node.amqp("q", confirms=True), node.mqtt("c")
-    conn.call(1, "basic.consume", queue="q")
-    node.watermarks(disk_free_limit=node.watermarks()["disk_free"] * 2 // 3)
-
-    def publish():
-        if grows == "retained":
-            client.publish(f"t/{client.next_id()}", b"x" * MIB, 1, True)
-        else:
-            settled_publish(conn, 1, "", "q", b"x" * MIB)
-            conn.expect(1, "basic.deliver")
-        return node.metrics()["menzil_connections_slowed"]
-
-    until(publish, "it waits")
 
 
 # With paging, only half of this backlog would be in memory, and the alarm would end without the purge.

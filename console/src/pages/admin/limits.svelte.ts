@@ -10,7 +10,7 @@ export type Amounts = Record<string, number | undefined>;
 
 export const OWNER = { vhost: 'Virtual host', user: 'User' };
 export const LIMITS = {
-  vhost: { 'max-connections': 'Connections', 'max-queues': 'Queues' },
+  vhost: { 'max-connections': 'Connections', 'max-queues': 'Queues', 'max-bytes': 'Bytes' },
   user: { 'max-connections': 'Connections', 'max-channels': 'Channels' },
 };
 

@@ -185,14 +185,20 @@ fn report_alarm(
     report.add(Audience::OtherUsers, finding.serious_if(true));
 }
 
-const MEMORY_FIX: &str = "Consume the largest queues; purging them is faster, and deletes their \
-                          messages. If the machine has memory to spare, raise the watermark: \
-                          `menzil ctl set_vm_memory_high_watermark 0.8` (`memory_high_watermark` \
-                          in the configuration).";
+const MEMORY_FIX: &str = "Consume the largest queues, or add memory. Purging a queue is faster, \
+                          and deletes its messages.";
+const LOW_WATERMARK_FIX: &str = "Consume the largest queues; purging them is faster, and deletes \
+    their messages. If the machine has memory to spare, raise the watermark: `menzil ctl \
+    set_vm_memory_high_watermark 0.8` (`memory_high_watermark` in the configuration).";
 const DISK_FIX: &str = "Consume the largest queues, or free space outside the data directory; \
                         deleting its files loses messages. Purging a queue frees space too, and \
-                        deletes its messages. If the limit is too high, lower it: `menzil ctl \
-                        set_disk_free_limit 50MB` (`disk_free_limit` in the configuration).";
+                        deletes its messages.";
+const HIGH_DISK_LIMIT_FIX: &str = "Consume the largest queues, or free space outside the data \
+    directory; deleting its files loses messages. Purging a queue frees space too, and deletes \
+    its messages. If the limit is too high, lower it: `menzil ctl set_disk_free_limit 50MB` \
+    (`disk_free_limit` in the configuration).";
+/// The limit that [`HIGH_DISK_LIMIT_FIX`] suggests.
+const ADVISED_DISK_LIMIT_BYTES: u64 = 50_000_000;
 
 #[derive(Clone, Copy)]
 enum Resource {
@@ -216,9 +222,7 @@ fn alarm_shortage(alarm: Alarm, usage: &ResourceUsage) -> Shortage {
             resource: Resource::Disk,
             setting: "data_dir",
             cause: "the disk is full".to_owned(),
-            fix: "Consume the largest queues, or free space outside the data directory; deleting \
-                  its files loses messages. Purging a queue frees space too, and deletes its \
-                  messages.",
+            fix: DISK_FIX,
         },
         Alarm::DiskStalled => Shortage {
             resource: Resource::Disk,
@@ -230,14 +234,12 @@ fn alarm_shortage(alarm: Alarm, usage: &ResourceUsage) -> Shortage {
 }
 
 fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueues) -> Finding {
-    // Memory is named as the cause if at least three quarters of its limit are in use.
-    let is_memory = usage.memory_used >= usage.memory_limit / 4 * 3;
     let Shortage {
         resource,
         setting,
         cause,
         fix,
-    } = if is_memory {
+    } = if node.alarms.is_memory_near_limit() {
         memory_shortage(usage, "near")
     } else {
         disk_shortage(usage, "near")
@@ -254,7 +256,11 @@ fn memory_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
         resource: Resource::Memory,
         setting: "memory_high_watermark",
         cause: format!("memory use ({used}) is {relation} the high watermark ({limit})"),
-        fix: MEMORY_FIX,
+        fix: if usage.memory_limit < usage.memory_total / 4 * 3 {
+            LOW_WATERMARK_FIX
+        } else {
+            MEMORY_FIX
+        },
     }
 }
 
@@ -265,6 +271,10 @@ fn disk_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
         resource: Resource::Disk,
         setting: "disk_free_limit",
         cause: format!("free disk space ({free}) is {relation} the limit ({limit})"),
-        fix: DISK_FIX,
+        fix: if usage.disk_free_limit > ADVISED_DISK_LIMIT_BYTES {
+            HIGH_DISK_LIMIT_FIX
+        } else {
+            DISK_FIX
+        },
     }
 }

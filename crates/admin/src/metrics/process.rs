@@ -170,6 +170,13 @@ const PROBLEMS: &[Family<Node>] = &[
         "1 if the node is drained and refuses new connections."),
     ("menzil_watermark_near", |node| node.alarms.is_near_limit().into(),
         "1 if a watermark is near and publishers to growing queues are throttled."),
+    ("menzil_backlogs_blocked",
+        |node| node.shards.all().map(|shard| shard.block_report().blocked_count).sum(),
+        "Backlogs whose publishers are blocked because memory or disk space is low."),
+    ("menzil_vhosts_blocked",
+        |node| node.shards.all().filter_map(|shard| shard.block_report().quota)
+            .map(|quota| u64::from(quota.is_reached)).sum(),
+        "Virtual hosts whose publishers are blocked by the limit max-bytes."),
     ("menzil_connections_refused_total", |node| node.connections_refused.load(Ordering::Relaxed),
         "Connections refused because of the connection limit."),
     ("menzil_events_dropped_total", |node| node.events.events_dropped.load(Ordering::Relaxed),

@@ -237,7 +237,7 @@ impl Route {
             + self.reply_addresses.len()
     }
 
-    pub(crate) fn target_queues(&self) -> impl Iterator<Item = QueueId> + '_ {
+    pub(crate) fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
         self.targets.iter().map(|(queue, _)| *queue)
     }
 

@@ -419,6 +419,12 @@ impl Shard {
                 queue.counters.dead_lettered += 1;
             }
         }
+        self.monitoring.count_forwarded_growth(
+            &self.queues,
+            source,
+            &admission.entries,
+            &dead_letter,
+        );
         self.enqueue_message(cx, dead_letter, admission, pending, source_changes)
     }
 }

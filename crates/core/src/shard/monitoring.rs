@@ -5,9 +5,11 @@
 //! RabbitMQ. A *message trace* selects some messages, and the *recorder* keeps the steps of each
 //! selected message as its *story*.
 //!
-//! Nothing here is durable or affects what happens to a message. When monitoring is off, a publish
-//! and a delivery each cost one branch.
+//! Nothing here is durable, and only a blocked backlog affects a publish. When monitoring is off, a
+//! publish and a delivery each cost one branch.
 
+mod backlog;
+mod blocks;
 mod cost;
 mod discard;
 mod event;
@@ -16,7 +18,10 @@ mod frequent;
 mod growth;
 mod invariants;
 mod notice;
+mod pressure;
 mod progress;
+mod quota;
+mod review;
 mod sample;
 mod story;
 pub(crate) mod summary;
@@ -26,7 +31,8 @@ mod unroutable;
 pub(crate) mod view;
 mod warning;
 
-use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
+use menzil_model::fact::Entry;
+use menzil_model::{ConnectionId, ExchangeId, Map, Message, QueueId};
 
 use super::Shard;
 use super::session::message_with_amqp_fields;
@@ -36,14 +42,19 @@ use crate::routing::Route;
 use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
 use crate::statistics::Traffic;
+use backlog::BacklogId;
 
+pub use backlog::{BacklogKind, BacklogName};
+pub use blocks::BlockReason;
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
 pub use flow::QueueFlow;
 pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
 pub(crate) use notice::{EVENT_EXCHANGE, LOG_EXCHANGE};
 pub use notice::{Notice, NoticeKind};
+pub use pressure::{PerResource, Pressure, Resource, Stage, Weights};
 pub use progress::ConsumerProgress;
+pub use review::{BacklogReview, BlockedBacklog, QuotaUsage};
 pub use sample::UnroutableSample;
 pub(crate) use story::{DeliveryRecipient, RECORDING_COST_STEPS, TraceCandidate};
 pub use unroutable::{
@@ -61,15 +72,11 @@ pub(crate) struct Monitoring {
     observes_publishes: bool,
     /// Whether the firehose is on, or there is a recorder.
     observes_deliveries: bool,
-    /// Whether memory or disk use is near its watermark, the limit at which publishers are blocked.
+    /// Whether memory, disk space or the quota is near its limit, or a backlog is still blocked.
     is_near_watermark: bool,
-    /// The smallest size that a publish has found in each queue since `is_near_watermark` became
-    /// true. A queue's growth is measured from this size.
-    queue_bytes_min: Map<QueueId, u64>,
-    /// The smallest size of the retained messages in the same period.
-    retained_bytes_min: u64,
     /// The bytes by which backlogs have grown since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
+    blocks: blocks::Blocks,
     routing_costs: Map<ExchangeId, RoutingCost>,
     total_cost: RoutingCost,
     /// The traffic counters of deleted queues, exchanges and channels, by their range of table
@@ -145,6 +152,7 @@ impl Monitoring {
 
     /// Recomputes the flags that publishes and deliveries check.
     fn update_flags(&mut self) {
+        self.is_near_watermark = self.blocks.must_observe();
         let recorder = self.recorder.as_deref();
         self.observes_publishes =
             self.is_tracing || recorder.is_some_and(story::TraceRecorder::has_active_trace);
@@ -152,7 +160,7 @@ impl Monitoring {
     }
 
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
-        self.queue_bytes_min.remove(&id);
+        self.blocks.forget(BacklogId::Queue(id));
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }
@@ -161,6 +169,74 @@ impl Monitoring {
     pub(crate) fn forget_exchange(&mut self, id: ExchangeId) {
         self.routing_costs.remove(&id);
         self.unroutable.remove_exchange(id);
+    }
+
+    /// Whether publishing into any backlog is blocked. If so, every publish is observed.
+    #[inline]
+    pub(crate) fn has_blocks(&self) -> bool {
+        self.is_near_watermark && (self.blocks.blocked_count > 0 || self.quota_block().is_some())
+    }
+
+    /// Returns why publishing into a queue of any role is blocked, if it is.
+    pub(crate) fn queue_block(&self, id: QueueId) -> Option<&BlockReason> {
+        Some(&self.blocks.block_of(BacklogId::Queue(id))?.reason)
+    }
+
+    /// Returns why retaining an MQTT message is blocked, if it is.
+    pub(crate) fn retained_block(&self) -> Option<&BlockReason> {
+        Some(&self.blocks.block_of(BacklogId::Retained)?.reason)
+    }
+
+    /// Returns the reason to give to all publishers if the limit `max-bytes` is reached.
+    #[inline]
+    pub(crate) fn quota_block(&self) -> Option<&BlockReason> {
+        self.blocks.quota_block()
+    }
+
+    /// Measures the queues that are about to receive a publish of `bytes`.
+    #[inline]
+    pub(crate) fn count_queue_growth(
+        &mut self,
+        queues: &Queues,
+        targets: impl Iterator<Item = QueueId> + Clone,
+        bytes: u64,
+    ) {
+        if self.is_near_watermark {
+            self.growth_bytes += self.blocks.observe_publish(&queues.by_id, targets, bytes);
+        }
+    }
+
+    /// Measures the retained messages, which are about to receive a publish of `bytes`.
+    pub(crate) fn count_retained_growth(
+        &mut self,
+        queues: &Queues,
+        retained_bytes: u64,
+        bytes: u64,
+    ) {
+        self.growth_bytes += self
+            .blocks
+            .observe_retained(&queues.by_id, retained_bytes, bytes);
+    }
+
+    /// Measures the queues that are about to receive a dead letter or a due message from `source`.
+    #[inline]
+    pub(crate) fn count_forwarded_growth(
+        &mut self,
+        queues: &Queues,
+        source: QueueId,
+        entries: &[Entry],
+        message: &Message,
+    ) {
+        if self.is_near_watermark {
+            for entry in entries {
+                self.blocks.observe_forwarded(
+                    &queues.by_id,
+                    source,
+                    entry.queue,
+                    message.total_bytes(),
+                );
+            }
+        }
     }
 
     /// Passes a publish on a channel to the measurement of growth and to the firehose.
@@ -228,8 +304,11 @@ impl Shard {
                 publish.payload_bytes(),
             );
             if publish.retain {
-                self.monitoring
-                    .count_retained_message_growth(&self.sessions, publish.payload_bytes());
+                self.monitoring.count_retained_growth(
+                    &self.queues,
+                    self.sessions.retained_bytes,
+                    publish.payload_bytes(),
+                );
             }
         }
         if self.monitoring.is_tracing {

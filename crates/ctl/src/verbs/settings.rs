@@ -10,7 +10,7 @@ use crate::commands::policy::{Policy, Scope, kind_name};
 use crate::error::{Error, Exit, NotFoundExt as _};
 
 const USER_LIMITS: [&str; 2] = ["max-connections", "max-channels"];
-const VHOST_LIMITS: [&str; 2] = ["max-connections", "max-queues"];
+const VHOST_LIMITS: [&str; 3] = ["max-connections", "max-queues", "max-bytes"];
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -372,7 +372,7 @@ fn check_limit_names(
     if let Some(limit) = limits.keys().find(|limit| !known.contains(&limit.as_str())) {
         return Err(Exit::Unavailable.with_message(format!(
             "unknown {scope} limit {limit:?}; the limits are {}",
-            known.join(" and ")
+            known.join(", ")
         )));
     }
     Ok(())
@@ -383,5 +383,8 @@ fn parse_limits(text: &str) -> Result<Map<String, Value>, String> {
         .as_object()
         .cloned()
         .filter(|limits| limits.values().all(Value::is_i64))
-        .ok_or_else(|| "must be a JSON object with integer values".to_owned())
+        .ok_or_else(|| {
+            r#"must be a JSON object with integer values, such as {"max-connections": 100}"#
+                .to_owned()
+        })
 }

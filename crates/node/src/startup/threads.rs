@@ -1,4 +1,4 @@
-//! The node's storage threads: journal writer, readers, pager and checkpointer.
+//! The node's storage threads: journal writer, readers, pager, checkpointer and resource monitor.
 //!
 //! Invariant: if one panics, the node stops instead of waiting for it forever.
 
@@ -9,6 +9,7 @@ use menzil_base::fatal::stop_node;
 
 use crate::driver::checkpointer::{self, CheckpointRequest};
 use crate::driver::{Node, commit_loop, fetcher};
+use crate::resources::monitor::watermarks;
 
 /// The storage threads, which run until [`Threads::stop`].
 pub struct Threads {
@@ -16,6 +17,9 @@ pub struct Threads {
     readers: Vec<thread::JoinHandle<()>>,
     replication: Vec<thread::JoinHandle<()>>,
     pager: thread::JoinHandle<()>,
+    monitor: thread::JoinHandle<()>,
+    /// Dropping this stops the monitor.
+    monitor_sender: mpsc::Sender<()>,
     checkpointer: thread::JoinHandle<()>,
     checkpoint_sender: mpsc::Sender<CheckpointRequest>,
 }
@@ -34,6 +38,7 @@ impl Threads {
             })
         };
         let sender = checkpoint_sender.clone();
+        let (monitor_sender, stop) = mpsc::channel();
         Ok(Self {
             journal_writer: spawn("journal", Box::new(move |node| commit_loop(&node, &sender)))?,
             readers: (0..node.settings.read_threads)
@@ -41,6 +46,11 @@ impl Threads {
                 .collect::<io::Result<_>>()?,
             replication: crate::cluster::replication::start(node, &spawn)?,
             pager: spawn("pager", Box::new(|node| node.run_pager()))?,
+            monitor: spawn(
+                "monitor",
+                Box::new(move |node| watermarks::check_until_stopped(&node, &stop)),
+            )?,
+            monitor_sender,
             checkpointer: spawn(
                 "checkpoint",
                 Box::new(move |node| checkpointer::checkpoint_loop(&node, &requests)),
@@ -52,6 +62,8 @@ impl Threads {
     /// Stops the readers, writes a last checkpoint, and closes the journal, in that order.
     pub fn stop(self, node: &Node) {
         node.journal.limit_waiting(STOP_SPACE_ATTEMPTS_MAX);
+        drop(self.monitor_sender);
+        join(self.monitor);
         node.fetch_queue.close();
         for reader in self.readers {
             join(reader);

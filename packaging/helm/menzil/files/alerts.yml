@@ -112,6 +112,14 @@ groups:
           summary: Memory or disk space is low on {{ $labels.instance }}; publishers to growing queues are throttled.
           action: Consume the longest queues. Purging them is faster, and deletes their messages.
 
+      - alert: MenzilBacklogBlocked
+        expr: menzil_backlogs_blocked + menzil_vhosts_blocked > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A backlog or the limit max-bytes blocks some publishers on {{ $labels.instance }}.
+          action: Run menzil doctor, which names the cause. Consume its messages, add space, or raise the limit.
+
       - alert: MenzilPublishersBlocked
         expr: menzil_alarm == 1
         labels: {severity: critical}

@@ -141,7 +141,15 @@ def test_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():
 def test_a_full_follower_recovers_once_the_backlog_is_gone(tmp_path):
     with SmallDisks(tmp_path, [200, 200, 20]) as cluster:
         first, second, small = cluster
-        publish(cluster, "q", bodies(24))
+
+        def fill(opened):
+            opened.queue_declare("q", durable=True)
+            # A connection that also consumes is only throttled before the follower's alarm.
+            opened.basic_get("q")
+            for body in bodies(24):
+                opened.basic_publish("", "q", body, PERSISTENT)
+
+        at_leader(cluster, fill)
         until(lambda: advice_to_add_space(second), "the finding")
         assert "drops its replica" not in first.log, "the backlog would not fit afterwards"
 

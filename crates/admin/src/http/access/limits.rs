@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Name, text_of};
 use menzil_node::auth::users::UserDirectory;
+use menzil_node::metadata::catalog::Limits;
 
 use crate::http::prelude::*;
 use crate::http::request::catalog::change_catalog;
@@ -16,7 +17,8 @@ use crate::http::request::fields::Rest;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct LimitBody {
     /// The limit. A negative value means unlimited.
-    value: i64,
+    #[cfg_attr(test, schema(value_type = i64))]
+    value: Value,
     #[serde(flatten)]
     _rest: Rest,
 }
@@ -25,7 +27,7 @@ pub(crate) struct LimitBody {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct VirtualHostLimits {
     vhost: String,
-    /// `max-connections` and `max-queues`, where set.
+    /// `max-connections`, `max-queues` and `max-bytes`, where set.
     value: BTreeMap<String, i64>,
 }
 
@@ -82,7 +84,7 @@ fn vhost_limits(node: &Node, names: &[Name]) -> Vec<Value> {
         .collect()
 }
 
-/// Sets `max-connections` or `max-queues` for a virtual host.
+/// Sets `max-connections`, `max-queues` or `max-bytes` for a virtual host.
 #[cfg_attr(test, utoipa::path(
     put,
     path = "/api/vhost-limits/{vhost}/{name}",
@@ -96,8 +98,9 @@ pub(crate) async fn put_of_vhost(
     Body(body): Body<LimitBody>,
 ) -> Reply {
     change_catalog(node, caller, move |draft| {
+        let value = Limits::parse_value(&name, &body.value)?;
         draft.change_vhost(&vhost, |vhost| {
-            vhost.limits.0.insert(name, body.value);
+            vhost.limits.0.insert(name, value);
         })
     })
     .await?;
@@ -185,8 +188,9 @@ pub(crate) async fn put_of_user(
     Body(body): Body<LimitBody>,
 ) -> Reply {
     change_catalog(node, caller, move |draft| {
+        let value = Limits::parse_value(&name, &body.value)?;
         let result = draft.change_user_limits(&user, |limits| {
-            limits.0.insert(name, body.value);
+            limits.0.insert(name, value);
         });
         // Converting the error to text makes an unknown user a 400 instead of a 404, as in
         // RabbitMQ.

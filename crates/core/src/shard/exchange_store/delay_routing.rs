@@ -351,6 +351,12 @@ impl Shard {
                 is_durable: item.durable || durable,
             }
         };
+        self.monitoring.count_forwarded_growth(
+            &self.queues,
+            store_id,
+            &admission.entries,
+            &route.publish.message,
+        );
         self.enqueue_message(
             cx,
             route.publish.message,

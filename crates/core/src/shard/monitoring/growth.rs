@@ -1,76 +1,123 @@
-//! Measures publishes to growing queues while memory or disk is near its watermark (ADR 0022).
+//! The growth of one backlog while memory or disk space is near its limit (ADR 0022).
 
-use menzil_model::{Map, QueueId};
-
-use super::Shard;
-use crate::shard::monitoring::Monitoring;
-use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
-
-impl Shard {
-    /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
-    pub fn set_near_watermark(&mut self, is_near: bool) {
-        self.monitoring
-            .set_near_watermark(is_near, self.sessions.retained_bytes);
-    }
-
-    /// Returns the bytes published to growing queues since the last call.
-    pub fn take_growth_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.monitoring.growth_bytes)
-    }
-}
-
-impl Monitoring {
-    fn set_near_watermark(&mut self, is_near: bool, retained_bytes: u64) {
-        if self.is_near_watermark != is_near {
-            self.is_near_watermark = is_near;
-            self.queue_bytes_min = Map::default();
-            self.retained_bytes_min = retained_bytes;
-        }
-    }
-
-    /// Counts a message of `bytes` as growth if any of its target queues is growing.
-    pub(super) fn count_queue_growth(
-        &mut self,
-        queues: &Queues,
-        targets: impl Iterator<Item = QueueId>,
-        bytes: u64,
-    ) {
-        let mut growing_count = 0;
-        for id in targets {
-            let Some(queue) = queues.by_id.get(&id) else {
-                continue;
-            };
-            let backlog_bytes = queue.index.ready_bytes()
-                + queue.index.unsettled_bytes()
-                + queue.index.len() * ENTRY_BYTES;
-            let bytes_min = self.queue_bytes_min.entry(id).or_insert(backlog_bytes);
-            if is_growing(backlog_bytes, bytes_min) {
-                growing_count += 1;
-            }
-        }
-        if growing_count > 0 {
-            self.growth_bytes += bytes + growing_count * ENTRY_BYTES;
-        }
-    }
-
-    /// Counts growth of the retained messages, which are treated as one queue.
-    pub(super) fn count_retained_message_growth(&mut self, sessions: &Sessions, bytes: u64) {
-        if is_growing(sessions.retained_bytes, &mut self.retained_bytes_min) {
-            self.growth_bytes += bytes;
-        }
-    }
-}
-
-/// Lowers `bytes_min`, a queue's smallest size so far, to its current size `bytes` if necessary.
-/// Returns whether the queue has grown by more than `IGNORED_GROWTH_BYTES` since that minimum.
-fn is_growing(bytes: u64, bytes_min: &mut u64) -> bool {
-    *bytes_min = bytes.min(*bytes_min);
-    bytes - *bytes_min > IGNORED_GROWTH_BYTES
-}
-
-/// The bytes counted for an entry in addition to its body.
-const ENTRY_BYTES: u64 = 128;
+use super::backlog::Measurement;
+use super::pressure::{PerResource, Resource};
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
-const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
+pub(super) const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
+/// A backlog that is being drained may grow by half of the headroom, and any other by an eighth.
+const DRAINED_GROWTH_FACTOR: u64 = 2;
+const ABANDONED_GROWTH_FACTOR: u64 = 8;
+/// Each entry takes some space of its own, however many backlogs share its message.
+const SHARING_COUNT_MAX: u64 = 16;
+
+#[derive(Debug)]
+pub(super) struct Growth {
+    sizes: PerResource<Size>,
+    removed_count_at_start: u64,
+    /// The number of accumulating backlogs that received the last message, which is stored once.
+    sharing_count: u64,
+    /// Whether the backlog has a consumer, or messages have left it.
+    pub(super) is_drained: bool,
+    is_at_limit: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    bytes: u64,
+    /// The smallest size so far, from which growth is measured.
+    bytes_min: u64,
+    /// After a block has ended, the backlog may grow to this size before it is blamed again.
+    allowed_bytes: u64,
+}
+
+impl Size {
+    fn new(bytes: u64) -> Self {
+        Self {
+            bytes,
+            bytes_min: bytes,
+            allowed_bytes: 0,
+        }
+    }
+
+    fn update(&mut self, bytes: u64) {
+        self.bytes = bytes;
+        self.bytes_min = self.bytes_min.min(bytes);
+        self.allowed_bytes = self.allowed_bytes.min(bytes + bytes / 8);
+    }
+
+    fn growth(self) -> u64 {
+        self.bytes - self.bytes_min
+    }
+}
+
+impl Growth {
+    pub(super) fn new(measurement: &Measurement) -> Self {
+        Self {
+            sizes: PerResource {
+                disk: Size::new(measurement.disk_bytes),
+                memory: Size::new(measurement.memory_bytes),
+            },
+            removed_count_at_start: measurement.removed_count,
+            sharing_count: 1,
+            is_drained: measurement.has_consumer,
+            is_at_limit: measurement.is_at_limit,
+        }
+    }
+
+    pub(super) fn update(&mut self, measurement: &Measurement) {
+        self.sizes.disk.update(measurement.disk_bytes);
+        self.sizes.memory.update(measurement.memory_bytes);
+        self.is_drained =
+            measurement.has_consumer || measurement.removed_count > self.removed_count_at_start;
+        self.is_at_limit = measurement.is_at_limit;
+    }
+
+    pub(super) fn set_sharing_count(&mut self, count: u64) {
+        self.sharing_count = count.clamp(1, SHARING_COUNT_MAX);
+    }
+
+    pub(super) fn bytes(&self, resource: Resource) -> u64 {
+        self.sizes.get(resource).bytes
+    }
+
+    /// Whether the backlog's publishers are throttled.
+    pub(super) fn is_growing(&self) -> bool {
+        !self.is_at_limit
+            && self.sizes.disk.growth() + self.sizes.memory.growth() > IGNORED_GROWTH_BYTES
+    }
+
+    /// Returns the weight, which is 0 unless the backlog has grown. The earlier size counts too, so
+    /// that a large backlog is found again without its history.
+    pub(super) fn weight(&self, resource: Resource) -> u64 {
+        let size = self.sizes.get(resource);
+        let growth = size.growth();
+        if growth == 0 || self.is_at_limit || size.bytes < size.allowed_bytes {
+            return 0;
+        }
+        if self.is_drained {
+            let earlier_bytes = if growth > IGNORED_GROWTH_BYTES {
+                size.bytes_min
+            } else {
+                0
+            };
+            return earlier_bytes + growth * DRAINED_GROWTH_FACTOR;
+        }
+        let weight = size.bytes_min + growth * ABANDONED_GROWTH_FACTOR;
+        match resource {
+            Resource::Disk => weight / self.sharing_count,
+            Resource::Memory => weight,
+        }
+    }
+
+    /// Returns whether a backlog that was blocked at `blocked_bytes` may resume. If so, it may grow
+    /// again by a little less than it has shrunk.
+    pub(super) fn try_resume(&mut self, resource: Resource, blocked_bytes: u64) -> bool {
+        let size = self.sizes.get_mut(resource);
+        let has_shrunk = size.bytes <= blocked_bytes / 8 * 7;
+        if has_shrunk {
+            size.allowed_bytes = size.bytes + size.bytes / 8;
+        }
+        has_shrunk || self.is_at_limit
+    }
+}

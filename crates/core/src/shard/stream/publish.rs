@@ -206,6 +206,11 @@ impl Shard {
         if !rules::fits_on_disk(cx.log, write_to_journal, message.total_bytes()) {
             return Err(StreamError::NoRoom);
         }
+        self.monitoring.count_queue_growth(
+            &self.queues,
+            std::iter::once(id),
+            message.total_bytes(),
+        );
         let queue = self.queues.by_id.get(&id).ok_or(StreamError::NoStream)?;
         let end = queue.stream_end_offset() + batch.messages;
         let last = LastPublish {

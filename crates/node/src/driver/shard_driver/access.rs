@@ -10,7 +10,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::{Batch, FlushList, InstanceId, ShardDriver, State};
 use crate::driver::Node;
-use crate::metadata::catalog::VirtualHost;
+use crate::metadata::catalog::{Limits, VirtualHost};
 use crate::monitoring::meters::Totals;
 use crate::storage::null_log::NullLog;
 
@@ -28,6 +28,7 @@ impl ShardDriver {
             .lock()
             .shard
             .set_virtual_host_options(entry.options());
+        self.set_quota(entry.limits.get(Limits::BYTES));
         self.set_tracing(entry.tracing);
         self.apply_stored_traces(&entry.message_traces);
     }

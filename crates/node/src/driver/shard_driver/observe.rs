@@ -38,9 +38,7 @@ impl ShardDriver {
     ) -> Batch<'a> {
         let started_at = Instant::now();
         let mut batch = self.batch(node);
-        let shard = &mut batch.state.shard;
-        shard.set_near_watermark(node.alarms.is_near_limit());
-        let counters_before = PublishCounters::from_counters(&shard.counters());
+        let counters_before = PublishCounters::from_counters(&batch.state.shard.counters());
         batch.metrics = Some(BatchMetrics {
             connection,
             started_at,
@@ -144,6 +142,7 @@ impl Batch<'_> {
     /// Charges the batch's memory and journal use to its connection, and starts to measure the
     /// latency of its replies.
     pub(super) fn record_metrics(&mut self) {
+        self.driver.blocks.record_new_blocks(&self.state.shard);
         let growth_bytes = self.state.shard.take_growth_bytes();
         let Some(metrics) = self.metrics.take() else {
             return;

@@ -117,24 +117,55 @@ impl VirtualHost {
 }
 
 /// The limits of a user or a virtual host, under RabbitMQ's names.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Limits(pub BTreeMap<String, i64>);
+
+impl<'de> Deserialize<'de> for Limits {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut limits = BTreeMap::new();
+        for (name, value) in BTreeMap::<String, serde_json::Value>::deserialize(deserializer)? {
+            let value = Self::parse_value(&name, &value).map_err(serde::de::Error::custom)?;
+            limits.insert(name, value);
+        }
+        Ok(Self(limits))
+    }
+}
 
 impl Limits {
     pub const CONNECTIONS: &str = "max-connections";
     pub(crate) const CHANNELS: &str = "max-channels";
     pub const QUEUES: &str = "max-queues";
+    /// The limit on the size of a virtual host's messages. RabbitMQ does not have it.
+    pub const BYTES: &str = "max-bytes";
+
+    /// Reads the value of the limit `name`. The error gives an example.
+    pub fn parse_value(name: &str, value: &serde_json::Value) -> Result<i64, String> {
+        let example = if name == Self::BYTES {
+            "1073741824 for 1 GiB"
+        } else {
+            "1000"
+        };
+        value.as_i64().ok_or_else(|| {
+            format!(
+                "the value of {name:?} must be an integer, such as {example}, or -1 for no limit"
+            )
+        })
+    }
 
     /// The value of a limit. A negative value means no limit.
     pub fn get(&self, name: &str) -> Option<u64> {
         u64::try_from(*self.0.get(name)?).ok()
     }
 
-    pub(crate) fn check(&self, valid_names: [&str; 2]) -> Result<(), String> {
-        let [first, second] = valid_names;
-        match self.0.keys().find(|name| *name != first && *name != second) {
+    pub(crate) fn check(&self, valid_names: &[&str]) -> Result<(), String> {
+        match self
+            .0
+            .keys()
+            .find(|name| !valid_names.contains(&name.as_str()))
+        {
             Some(name) => Err(format!(
-                "unknown limit {name:?}: valid limits are {first} and {second}"
+                "unknown limit {name:?}: valid limits are {}",
+                valid_names.join(", ")
             )),
             None => Ok(()),
         }

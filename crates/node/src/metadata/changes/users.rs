@@ -210,7 +210,7 @@ impl CatalogDraft<'_> {
             .cloned()
             .unwrap_or_default();
         change(&mut limits);
-        limits.check([Limits::CONNECTIONS, Limits::CHANNELS])?;
+        limits.check(&[Limits::CONNECTIONS, Limits::CHANNELS])?;
         if limits.0.is_empty() {
             self.catalog.user_limits.remove(key);
         } else {

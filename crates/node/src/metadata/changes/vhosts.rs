@@ -5,6 +5,7 @@
 
 use menzil_base::config::name_value_pairs;
 use menzil_core::Shard;
+use menzil_core::feature_level;
 use menzil_model::Name;
 use serde::Deserialize;
 use serde_json::Value;
@@ -87,7 +88,16 @@ impl CatalogDraft<'_> {
         let before = self.catalog.vhost(name.as_bytes());
         let mut vhost = before.clone();
         change(&mut vhost);
-        vhost.limits.check([Limits::CONNECTIONS, Limits::QUEUES])?;
+        vhost
+            .limits
+            .check(&[Limits::CONNECTIONS, Limits::QUEUES, Limits::BYTES])?;
+        let level = feature_level::RELEASE_0_4;
+        if vhost.limits.0.contains_key(Limits::BYTES) && self.catalog.feature_level() < level {
+            let name = Limits::BYTES;
+            return Err(feature_level::Unsupported { name, level }
+                .to_string()
+                .into());
+        }
         if vhost != *before {
             self.catalog.vhosts.set(key, vhost);
         }

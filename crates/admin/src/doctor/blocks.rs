@@ -1,0 +1,117 @@
+//! Names the backlogs and the quota that block publishers in a virtual host.
+
+use menzil_core::{BacklogKind, BlockedBacklog, QuotaUsage, Resource};
+use menzil_model::{Name, text_of};
+use menzil_node::metadata::catalog::Limits;
+
+use super::Host;
+use super::finding::{Finding, Kind, ObjectType};
+use super::report::Report;
+use super::words::{format_count, format_size, quoted, vhost_option};
+
+pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
+    let blocks = host.shard.block_report();
+    if let Some(quota) = blocks.quota
+        && (quota.is_reached || quota.used_bytes > quota.bytes_max / 5 * 4)
+    {
+        report.add(host.audience(), quota_finding(&host.shard.name, quota));
+    }
+    for blocked in &blocks.largest {
+        report.add(
+            host.audience(),
+            backlog_finding(blocked, blocks.blocked_count),
+        );
+    }
+}
+
+fn quota_finding(vhost: &Name, quota: QuotaUsage) -> Finding {
+    let (kind, outcome) = if quota.is_reached {
+        (Kind::PublishersBlocked, "Its publishers are blocked")
+    } else {
+        (
+            Kind::LowLimit,
+            "At the limit, its publishers will be blocked",
+        )
+    };
+    let text = format!(
+        "Virtual host {} holds {} of messages, and its limit `max-bytes` is {}. {outcome}.",
+        quoted(vhost),
+        format_size(quota.used_bytes),
+        format_size(quota.bytes_max)
+    );
+    let fix = format!(
+        "Consume its largest queues, or raise the limit: `menzil ctl declare vhost_limit{} \
+         name=max-bytes value=N`.",
+        vhost_option(vhost)
+    );
+    Finding::new(kind, Limits::BYTES, text, fix).serious_if(quota.is_reached)
+}
+
+fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
+    let quote = |name: &Name| quoted(name);
+    let resource = match blocked.resource {
+        Resource::Disk => "disk space",
+        Resource::Memory => "memory",
+    };
+    let cause = blocked.cause.describe(quote);
+    let subject = if blocked.cause == blocked.backlog {
+        "it".to_owned()
+    } else {
+        format!("its messages go on to {cause}, which")
+    };
+    let others = match blocked_count {
+        0 | 1 => String::new(),
+        count => format!(
+            " In this virtual host, {} are blocked.",
+            format_count(count, "backlog")
+        ),
+    };
+    let text = format!(
+        "Publishers to {} are blocked, because {resource} is low and {subject} has grown to \
+         about {}.{others}",
+        blocked.backlog.describe(quote),
+        format_size(blocked.bytes)
+    );
+    let fix = format!(
+        "Add {resource}, or reduce {cause}. {} Publishing then resumes by itself.",
+        how_to_reduce(blocked.cause.kind)
+    );
+    let object_type = match blocked.backlog.kind {
+        BacklogKind::Queue | BacklogKind::Stream | BacklogKind::SharedSubscription => {
+            ObjectType::Queue
+        }
+        BacklogKind::Session => ObjectType::MqttSession,
+        BacklogKind::Exchange => ObjectType::Exchange,
+        BacklogKind::Collection | BacklogKind::Retained => ObjectType::Node,
+    };
+    let object = if blocked.backlog.kind == BacklogKind::Retained {
+        "retained messages".to_owned()
+    } else {
+        text_of(blocked.backlog.name.as_bytes())
+    };
+    Finding {
+        object_type,
+        ..Finding::new(Kind::PublishersBlocked, &object, text, fix).serious_if(true)
+    }
+}
+
+fn how_to_reduce(kind: BacklogKind) -> &'static str {
+    match kind {
+        BacklogKind::Queue | BacklogKind::SharedSubscription => {
+            "Start more consumers, or purge it, which deletes its messages."
+        }
+        BacklogKind::Stream => {
+            "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."
+        }
+        BacklogKind::Session => {
+            "Let its client connect, or delete the session, which deletes its messages."
+        }
+        BacklogKind::Exchange => {
+            "Cancel its delayed messages or lower its retention; either deletes messages."
+        }
+        BacklogKind::Collection => {
+            "Check that its database accepts writes, or lower its retention, which deletes documents."
+        }
+        BacklogKind::Retained => "Delete the retained messages that are no longer needed.",
+    }
+}

@@ -1,0 +1,200 @@
+//! The size and the name of a backlog, which is anything in a shard that accumulates messages.
+
+use menzil_model::{Name, QueueId};
+
+use crate::queue::{Queue, QueueRole, QueueTable};
+
+/// The bytes counted for an entry in addition to its message.
+pub(super) const ENTRY_BYTES: u64 = 128;
+/// The approximate memory of an entry in a dormant session.
+const DORMANT_ENTRY_BYTES: u64 = 16;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum BacklogId {
+    /// All retained MQTT messages.
+    #[default]
+    Retained,
+    Queue(QueueId),
+}
+
+/// What a backlog belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BacklogKind {
+    /// A classic or quorum queue.
+    Queue,
+    /// A stream.
+    Stream,
+    /// An MQTT session.
+    Session,
+    /// An MQTT shared subscription.
+    SharedSubscription,
+    /// An exchange that delays or retains messages.
+    Exchange,
+    /// A collection.
+    Collection,
+    /// The retained MQTT messages, which have no name.
+    Retained,
+}
+
+/// A backlog as users know it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BacklogName {
+    /// What the backlog belongs to.
+    pub kind: BacklogKind,
+    /// The name of that object.
+    pub name: Name,
+}
+
+impl BacklogName {
+    pub(super) fn of(queues: &QueueTable, id: BacklogId) -> Option<Self> {
+        let named = |kind, name: &[u8]| Self {
+            kind,
+            name: Name::truncated_from(name),
+        };
+        let BacklogId::Queue(id) = id else {
+            return Some(named(BacklogKind::Retained, b""));
+        };
+        if let Some(session) = queues.dormant(id) {
+            return Some(named(BacklogKind::Session, session.client_id()));
+        }
+        let queue = queues.get(&id)?;
+        let name = queue.definition.name.as_bytes();
+        Some(match &queue.role {
+            QueueRole::Classic => named(BacklogKind::Queue, name),
+            QueueRole::Stream(_) => named(BacklogKind::Stream, name),
+            QueueRole::Session(session) => named(BacklogKind::Session, &session.client_id),
+            QueueRole::SharedSubscription(_) => named(BacklogKind::SharedSubscription, name),
+            QueueRole::RetentionStore(_) | QueueRole::DelayStore => {
+                named(BacklogKind::Exchange, name)
+            }
+            QueueRole::CollectionBacklog => named(BacklogKind::Collection, name),
+        })
+    }
+
+    /// Returns a phrase such as `queue 'orders'`. `quote` formats the name.
+    pub fn describe(&self, quote: impl FnOnce(&Name) -> String) -> String {
+        let noun = match self.kind {
+            BacklogKind::Queue => "queue",
+            BacklogKind::Stream => "stream",
+            BacklogKind::Session => "MQTT session",
+            BacklogKind::SharedSubscription => "shared subscription",
+            BacklogKind::Exchange => "exchange",
+            BacklogKind::Collection => "collection",
+            BacklogKind::Retained => return "the store of retained MQTT messages".to_owned(),
+        };
+        format!("{noun} {}", quote(&self.name))
+    }
+}
+
+impl std::fmt::Display for BacklogName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.describe(|name| format!("'{name}'")))
+    }
+}
+
+/// One measurement of a backlog. It takes constant time, and leaves a dormant session dormant.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Measurement {
+    /// The size of the messages, as the quota counts it.
+    pub(super) message_bytes: u64,
+    pub(super) disk_bytes: u64,
+    /// The memory outside the body cache, which has its own limit.
+    pub(super) memory_bytes: u64,
+    /// A number that increases when messages leave.
+    pub(super) removed_count: u64,
+    /// Whether a consumer removes messages. The readers of a stream do not.
+    pub(super) has_consumer: bool,
+    /// Whether the backlog's own limit keeps it from growing.
+    pub(super) is_at_limit: bool,
+}
+
+impl Measurement {
+    pub(super) fn of_retained(bytes: u64) -> Self {
+        Self {
+            message_bytes: bytes,
+            disk_bytes: bytes,
+            memory_bytes: bytes,
+            ..Self::default()
+        }
+    }
+
+    /// Measures a queue of any role. One that does not exist is empty.
+    pub(super) fn of(queues: &QueueTable, id: QueueId) -> Self {
+        let Some(session) = queues.dormant(id) else {
+            return queues.get(&id).map(Self::of_queue).unwrap_or_default();
+        };
+        let backlog = session.backlog();
+        Self {
+            message_bytes: backlog.total_bytes,
+            disk_bytes: backlog.total_bytes + backlog.count * ENTRY_BYTES,
+            memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
+            removed_count: 0,
+            has_consumer: session.is_connected(),
+            is_at_limit: backlog.count > 0
+                && session.settings.exceeds_length_limit(
+                    slightly_above(backlog.count, backlog.count),
+                    slightly_above(backlog.total_bytes, backlog.count),
+                ),
+        }
+    }
+
+    fn of_queue(queue: &Queue) -> Self {
+        let index = &queue.index;
+        let mut memory = queue.memory;
+        let memory_bytes = match index.len() {
+            0 => 0,
+            _ => index
+                .memory_bytes()
+                .saturating_sub(memory.measure_bytes(index)),
+        };
+        let message_bytes = message_bytes(queue);
+        let stream = queue.role.stream();
+        Self {
+            message_bytes,
+            disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes),
+            memory_bytes,
+            removed_count: stream.map_or(queue.counters.left(), |stream| stream.first_offset),
+            has_consumer: stream.is_none() && queue.has_consumer_or_mqtt_client(),
+            is_at_limit: is_at_limit(queue),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.disk_bytes + self.memory_bytes == 0
+    }
+
+    /// Whether a new message is certain to make the backlog larger for some time.
+    pub(super) fn accumulates(&self) -> bool {
+        !self.has_consumer && !self.is_at_limit
+    }
+}
+
+pub(super) fn message_bytes(queue: &Queue) -> u64 {
+    queue.index.ready_total_bytes() + queue.index.unsettled_bytes()
+}
+
+fn is_at_limit(queue: &Queue) -> bool {
+    let index = &queue.index;
+    let count = index.ready_count();
+    // The limits do not apply to unacknowledged messages.
+    if count <= index.unsettled_count() {
+        return false;
+    }
+    let reaches =
+        |amount, max: Option<u64>| max.is_some_and(|max| slightly_above(amount, count) > max);
+    if let Some(stream) = queue.settings.stream {
+        reaches(index.ready_total_bytes(), stream.bytes_max)
+    } else if let Some(state) = queue.role.retention_state() {
+        reaches(count, state.retention.length_max)
+            || reaches(index.ready_bytes(), state.retention.bytes_max)
+    } else {
+        reaches(count, queue.settings.length_max)
+            || reaches(queue.ready_size_for_limit(), queue.settings.bytes_max)
+    }
+}
+
+/// Adds an average entry and 3 % to the total of `count` entries. Messages differ in size, so a
+/// full queue is usually a little below its limit.
+fn slightly_above(total: u64, count: u64) -> u64 {
+    total + total / count.max(1) + total / 32
+}

@@ -1,0 +1,266 @@
+//! Decides which backlogs are throttled and which are blocked (ADR 0022).
+//!
+//! Near a limit, a backlog is *tracked* from the first message that it receives. A message can
+//! begin a block, which applies from the next publish. The node's periodic review (see `review`)
+//! blocks the backlogs that matter only together, and ends blocks. Nothing here is durable.
+//!
+//! Invariant: `blocked_count` is the number of tracked backlogs that have a block.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::QueueId;
+
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
+use super::growth::{Growth, IGNORED_GROWTH_BYTES};
+use super::pressure::{Pressure, Resource, Weights};
+use super::quota::Quota;
+use crate::queue::QueueTable;
+
+/// Why a publish must wait, in at most 255 bytes. It names the backlog.
+pub type BlockReason = Arc<str>;
+
+const REASON_BYTES_MAX: usize = 255;
+
+#[derive(Debug, Default)]
+pub(super) struct Blocks {
+    pub(super) pressure: Pressure,
+    /// At most one item for each queue, and one for the retained messages.
+    pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
+    pub(super) blocked_count: usize,
+    pub(super) quota: Option<(Quota, BlockReason)>,
+    /// The size of the local database file that stores the shard's collections.
+    pub(super) database_bytes: u64,
+    /// The number of blocks that have ended.
+    pub(super) ended_count: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct TrackedBacklog {
+    pub(super) growth: Growth,
+    pub(super) block: Option<Box<Block>>,
+    /// The bytes of dead letters or due messages that it has passed to blocked backlogs.
+    pub(super) forwarded_bytes: u64,
+    pub(super) collection: Option<Box<CollectionShare>>,
+}
+
+/// What is needed to estimate a collection's part in the growth of the database file.
+#[derive(Debug)]
+pub(super) struct CollectionShare {
+    database_bytes_min: u64,
+    received_bytes: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Block {
+    pub(super) reason: BlockReason,
+    pub(super) resource: Resource,
+    /// The backlog that uses the resource: the blocked one, or one to which it forwards messages.
+    pub(super) cause: BacklogId,
+    /// The size of `cause` when the block began.
+    pub(super) bytes: u64,
+}
+
+impl TrackedBacklog {
+    pub(super) fn new(measurement: &Measurement) -> Self {
+        Self {
+            growth: Growth::new(measurement),
+            block: None,
+            forwarded_bytes: 0,
+            collection: None,
+        }
+    }
+
+    pub(super) fn update(&mut self, mut measurement: Measurement, database_bytes: u64) {
+        if let Some(share) = &mut self.collection {
+            share.database_bytes_min = share.database_bytes_min.min(database_bytes);
+            // With its indexes, a document takes up to about twice the size of its message.
+            measurement.disk_bytes +=
+                (database_bytes - share.database_bytes_min).min(2 * share.received_bytes);
+        }
+        self.growth.update(&measurement);
+    }
+
+    /// Blocks the backlog if it is blamed for more than the headroom. Returns whether a block began.
+    pub(super) fn block_if_blamed(
+        &mut self,
+        queues: &QueueTable,
+        id: BacklogId,
+        pressure: Pressure,
+        weights: &Weights,
+    ) -> bool {
+        let growth = &self.growth;
+        let is_blamed = |resource: &Resource| {
+            let weight = weights.blame(*resource, growth.is_drained, growth.weight(*resource));
+            pressure.get(*resource).blocks_weight(weight)
+        };
+        if self.block.is_none()
+            && let Some(resource) = Resource::ALL.into_iter().find(is_blamed)
+            && let Some(name) = BacklogName::of(queues, id)
+        {
+            let mut reason = format!("low on {}: {name} is using up the space", resource.name());
+            while reason.len() > REASON_BYTES_MAX {
+                reason.pop();
+            }
+            self.block = Some(Box::new(Block {
+                reason: reason.into(),
+                resource,
+                cause: id,
+                bytes: growth.bytes(resource),
+            }));
+            return true;
+        }
+        false
+    }
+}
+
+impl Blocks {
+    pub(super) fn must_observe(&self) -> bool {
+        self.pressure.is_near_limit()
+            || self.blocked_count > 0
+            || self
+                .quota
+                .as_ref()
+                .is_some_and(|(quota, _)| quota.is_near())
+    }
+
+    pub(super) fn block_of(&self, id: BacklogId) -> Option<&Block> {
+        self.tracked.get(&id)?.block.as_deref()
+    }
+
+    #[inline]
+    pub(super) fn quota_block(&self) -> Option<&BlockReason> {
+        let (quota, reason) = self.quota.as_ref()?;
+        quota.is_reached.then_some(reason)
+    }
+
+    /// Observes a publish of `bytes` before it is stored. Returns the bytes for which its publisher
+    /// is throttled.
+    pub(super) fn observe_publish(
+        &mut self,
+        queues: &QueueTable,
+        targets: impl Iterator<Item = QueueId> + Clone,
+        bytes: u64,
+    ) -> u64 {
+        let is_over_quota = self.quota_block().is_some() && targets.clone().next().is_some();
+        let sharing_count = match targets.clone().nth(1) {
+            Some(_) => targets
+                .clone()
+                .filter(|id| Measurement::of(queues, *id).accumulates())
+                .count() as u64,
+            None => 1,
+        };
+        let mut growing_count = 0;
+        for id in targets {
+            let measurement = Measurement::of(queues, id);
+            let id = BacklogId::Queue(id);
+            if let Some((quota, _)) = &mut self.quota {
+                quota.observe(
+                    id,
+                    &measurement,
+                    if measurement.accumulates() { bytes } else { 0 },
+                );
+            }
+            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing_count));
+        }
+        if growing_count > 0 || is_over_quota {
+            bytes + growing_count * ENTRY_BYTES
+        } else {
+            0
+        }
+    }
+
+    /// Like [`Self::observe_publish`], for the retained messages, whose size is `retained_bytes`.
+    pub(super) fn observe_retained(
+        &mut self,
+        queues: &QueueTable,
+        retained_bytes: u64,
+        bytes: u64,
+    ) -> u64 {
+        let measurement = Measurement::of_retained(retained_bytes);
+        if let Some((quota, _)) = &mut self.quota {
+            // The message may replace another, so it is counted only once it is stored.
+            quota.observe(BacklogId::Retained, &measurement, 0);
+        }
+        if self.track(queues, BacklogId::Retained, measurement, bytes, 1) {
+            bytes
+        } else {
+            0
+        }
+    }
+
+    /// Observes a dead letter or a due message on its way from `source` to `target`. Such a message
+    /// is never held back. Instead, a source that keeps feeding a blocked backlog is blocked too.
+    pub(super) fn observe_forwarded(
+        &mut self,
+        queues: &QueueTable,
+        source: QueueId,
+        target: QueueId,
+        bytes: u64,
+    ) {
+        let measurement = Measurement::of(queues, target);
+        let target = BacklogId::Queue(target);
+        self.track(queues, target, measurement, bytes, 1);
+        let Some(block) = self.block_of(target).cloned() else {
+            return;
+        };
+        let tracked = self
+            .tracked
+            .entry(BacklogId::Queue(source))
+            .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, source)));
+        tracked.forwarded_bytes += bytes + ENTRY_BYTES;
+        if tracked.block.is_none() && tracked.forwarded_bytes > IGNORED_GROWTH_BYTES {
+            tracked.block = Some(Box::new(block));
+            self.blocked_count += 1;
+        }
+    }
+
+    /// Updates a backlog that is about to receive `bytes`. Returns whether it is growing or blocked.
+    fn track(
+        &mut self,
+        queues: &QueueTable,
+        id: BacklogId,
+        measurement: Measurement,
+        bytes: u64,
+        sharing_count: u64,
+    ) -> bool {
+        let keeps_up = measurement.has_consumer && measurement.is_empty();
+        if !self.pressure.is_near_limit() || (keeps_up && !self.tracked.contains_key(&id)) {
+            return false;
+        }
+        let tracked = self
+            .tracked
+            .entry(id)
+            .or_insert_with(|| TrackedBacklog::new(&measurement));
+        if matches!(id, BacklogId::Queue(queue) if queue.is_backlog()) {
+            let share = CollectionShare {
+                database_bytes_min: self.database_bytes,
+                received_bytes: 0,
+            };
+            tracked
+                .collection
+                .get_or_insert_with(|| Box::new(share))
+                .received_bytes += bytes + ENTRY_BYTES;
+        }
+        tracked.update(measurement, self.database_bytes);
+        tracked.growth.set_sharing_count(sharing_count);
+        if tracked.block_if_blamed(queues, id, self.pressure, &Weights::default()) {
+            self.blocked_count += 1;
+        }
+        tracked.block.is_some() || tracked.growth.is_growing()
+    }
+
+    pub(super) fn end_block(&mut self, id: BacklogId) {
+        if let Some(tracked) = self.tracked.get_mut(&id)
+            && tracked.block.take().is_some()
+        {
+            self.blocked_count -= 1;
+            self.ended_count += 1;
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: BacklogId) {
+        self.end_block(id);
+        self.tracked.remove(&id);
+    }
+}

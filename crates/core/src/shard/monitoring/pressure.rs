@@ -1,0 +1,137 @@
+//! How short the node is of memory and disk space, and how much of that a backlog is blamed for.
+//!
+//! A backlog's *weight* is a number of bytes that is compared with the *headroom*, the space that
+//! is left before the alarm. It consists of the backlog's size and a multiple of its growth.
+
+/// A resource that backlogs use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    /// Disk space, on any node that stores the virtual host.
+    Disk,
+    /// The memory of the node that runs the shard.
+    Memory,
+}
+
+impl Resource {
+    pub(super) const ALL: [Self; 2] = [Self::Disk, Self::Memory];
+
+    /// The resource's name in `connection.blocked` and in the log.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Memory => "memory",
+        }
+    }
+}
+
+/// A value for each [`Resource`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PerResource<T> {
+    /// The value for disk space.
+    pub disk: T,
+    /// The value for memory.
+    pub memory: T,
+}
+
+impl<T> PerResource<T> {
+    pub(super) fn get(&self, resource: Resource) -> &T {
+        match resource {
+            Resource::Disk => &self.disk,
+            Resource::Memory => &self.memory,
+        }
+    }
+
+    pub(super) fn get_mut(&mut self, resource: Resource) -> &mut T {
+        match resource {
+            Resource::Disk => &mut self.disk,
+            Resource::Memory => &mut self.memory,
+        }
+    }
+}
+
+/// How close a resource is to its alarm. A smaller value is closer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// The backlogs that use up the resource are blocked.
+    Blocking {
+        /// The space that is left before the alarm.
+        headroom_bytes: u64,
+    },
+    /// Publishers to growing backlogs are throttled. Blocks continue, but none begins.
+    Throttling,
+    /// The limit is not near.
+    #[default]
+    Normal,
+}
+
+impl Stage {
+    pub(super) fn blocks_weight(self, weight: u64) -> bool {
+        matches!(self, Self::Blocking { headroom_bytes } if weight > 0 && weight >= headroom_bytes)
+    }
+}
+
+/// The stage of each resource.
+pub type Pressure = PerResource<Stage>;
+
+impl Pressure {
+    /// Whether any resource is near its limit.
+    pub fn is_near_limit(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
+/// The weights of the backlogs that are not blocked, over all shards of a node.
+///
+/// Backlogs that are being drained are summed separately, so that a burst in one of them is not
+/// blamed for many smaller backlogs that are abandoned.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Weights {
+    drained: PerResource<WeightSum>,
+    abandoned: PerResource<WeightSum>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct WeightSum {
+    total: u64,
+    largest: u64,
+}
+
+impl Weights {
+    pub(super) fn add(&mut self, resource: Resource, is_drained: bool, weight: u64) {
+        let sums = if is_drained {
+            &mut self.drained
+        } else {
+            &mut self.abandoned
+        };
+        let sum = sums.get_mut(resource);
+        sum.total = sum.total.saturating_add(weight);
+        sum.largest = sum.largest.max(weight);
+    }
+
+    /// Returns the weight for which a backlog is blamed. Each of the heaviest is blamed for all.
+    pub(super) fn blame(&self, resource: Resource, is_drained: bool, weight: u64) -> u64 {
+        let sums = if is_drained {
+            &self.drained
+        } else {
+            &self.abandoned
+        };
+        let sum = sums.get(resource);
+        if weight > sum.largest / 2 {
+            sum.total.max(weight)
+        } else {
+            weight
+        }
+    }
+
+    /// Whether the backlogs together exceed the headroom, so that some must be blocked.
+    pub fn exceed(&self, pressure: Pressure) -> bool {
+        Resource::ALL.into_iter().any(|resource| {
+            let total = self
+                .drained
+                .get(resource)
+                .total
+                .max(self.abandoned.get(resource).total);
+            pressure.get(resource).blocks_weight(total)
+        })
+    }
+}

@@ -1,0 +1,64 @@
+//! The virtual host limit `max-bytes`.
+//!
+//! A periodic scan sums the backlogs. Close to the limit, each publish also corrects that sum by
+//! the change in its targets, so that a flood stops between two scans.
+
+use menzil_model::Map;
+
+use super::backlog::{BacklogId, Measurement};
+
+/// Publishes are observed once fewer bytes than this are left.
+const NEAR_BYTES: u64 = 512 << 20;
+/// The limit of `Quota::counted_bytes`. Further backlogs are left to the next scan.
+const COUNTED_BACKLOGS_MAX: usize = 10_000;
+
+#[derive(Debug)]
+pub(super) struct Quota {
+    pub(super) bytes_max: u64,
+    pub(super) used_bytes: u64,
+    pub(super) is_reached: bool,
+    /// The size with which `used_bytes` includes each backlog that got a message since the scan.
+    counted_bytes: Map<BacklogId, u64>,
+}
+
+impl Quota {
+    pub(super) fn new(bytes_max: u64, used_bytes: u64) -> Self {
+        Self {
+            bytes_max,
+            used_bytes,
+            is_reached: used_bytes >= bytes_max,
+            counted_bytes: Map::default(),
+        }
+    }
+
+    pub(super) fn is_near(&self) -> bool {
+        self.is_reached || self.bytes_max.saturating_sub(self.used_bytes) < NEAR_BYTES
+    }
+
+    /// Counts a backlog's current size, and `added_bytes` that it is about to receive.
+    pub(super) fn observe(&mut self, id: BacklogId, measurement: &Measurement, added_bytes: u64) {
+        if self.counted_bytes.len() >= COUNTED_BACKLOGS_MAX && !self.counted_bytes.contains_key(&id)
+        {
+            return;
+        }
+        let bytes = measurement.message_bytes + added_bytes;
+        let counted_bytes = self
+            .counted_bytes
+            .insert(id, bytes)
+            .unwrap_or(measurement.message_bytes);
+        self.used_bytes = (self.used_bytes + bytes).saturating_sub(counted_bytes);
+        self.is_reached |= self.used_bytes >= self.bytes_max;
+    }
+
+    /// Takes the result of a scan. A block ends only 5 % below the limit.
+    pub(super) fn set_used_bytes(&mut self, used_bytes: u64) {
+        let margin = if self.is_reached {
+            self.bytes_max / 20
+        } else {
+            0
+        };
+        self.is_reached = used_bytes >= self.bytes_max - margin;
+        self.used_bytes = used_bytes;
+        self.counted_bytes = Map::default();
+    }
+}

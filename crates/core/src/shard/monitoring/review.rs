@@ -1,0 +1,289 @@
+//! The node's periodic review of the tracked backlogs and of the quota, in slices (ADR 0022).
+
+use std::cmp::Reverse;
+
+use super::backlog::{BacklogId, BacklogName, Measurement, message_bytes};
+use super::pressure::{Pressure, Resource, Stage, Weights};
+use super::quota::Quota;
+use crate::queue::Queue;
+use crate::shard::{QUEUES_PER_SCAN, Shard};
+
+const BACKLOGS_PER_SLICE: usize = 250;
+/// The number of blocked backlogs that a review names.
+const NAMED_MAX: usize = 10;
+
+/// A backlog into which publishing is blocked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockedBacklog {
+    /// The blocked backlog.
+    pub backlog: BacklogName,
+    /// The backlog that uses the resource: the same one, or one to which it forwards messages.
+    pub cause: BacklogName,
+    /// The resource that is short.
+    pub resource: Resource,
+    /// How much of the resource `cause` used when the block began.
+    pub bytes: u64,
+}
+
+/// The progress and the result of one pass over a shard's tracked backlogs.
+#[derive(Debug, Default)]
+pub struct BacklogReview {
+    next: BacklogId,
+    /// The number of blocked backlogs.
+    pub blocked_count: u64,
+    /// The ten largest of them, in descending order.
+    pub largest: Vec<BlockedBacklog>,
+}
+
+/// The state of the virtual host limit `max-bytes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuotaUsage {
+    /// The size of the stored messages.
+    pub used_bytes: u64,
+    /// The limit.
+    pub bytes_max: u64,
+    /// Whether the limit blocks publishers.
+    pub is_reached: bool,
+}
+
+impl Shard {
+    /// Sets whether publishers to growing queues are throttled, without blocking any.
+    pub fn set_near_watermark(&mut self, is_near: bool) {
+        let stage = if is_near {
+            Stage::Throttling
+        } else {
+            Stage::Normal
+        };
+        self.set_pressure(Pressure {
+            disk: stage,
+            memory: stage,
+        });
+    }
+
+    /// Sets how close memory and disk space are to their alarms. Blocks end at the next review.
+    #[doc(hidden)]
+    pub fn set_pressure(&mut self, pressure: Pressure) {
+        self.monitoring.blocks.pressure = pressure;
+        self.monitoring.update_flags();
+    }
+
+    /// Sets the size of the local file that stores the shard's collections.
+    #[doc(hidden)]
+    pub fn set_database_bytes(&mut self, bytes: u64) {
+        self.monitoring.blocks.database_bytes = bytes;
+    }
+
+    /// Returns the bytes published to growing queues since the last call.
+    pub fn take_growth_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.monitoring.growth_bytes)
+    }
+
+    /// Whether publishing into any backlog is blocked.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_blocks(&self) -> bool {
+        self.monitoring.has_blocks()
+    }
+
+    /// Returns the number of blocks that have ended.
+    #[doc(hidden)]
+    pub fn unblock_count(&self) -> u64 {
+        self.monitoring.blocks.ended_count
+    }
+
+    /// Whether the shard has a quota, or state from a time near a limit.
+    #[doc(hidden)]
+    pub fn needs_backlog_review(&self) -> bool {
+        let blocks = &self.monitoring.blocks;
+        blocks.pressure.is_near_limit() || !blocks.tracked.is_empty() || blocks.quota.is_some()
+    }
+
+    /// Reviews the next slice of backlogs, and returns whether there are more. It blocks those that
+    /// are blamed according to `known`, and adds the weights of the others to `measured`.
+    #[doc(hidden)]
+    pub fn review_backlogs(
+        &mut self,
+        review: &mut BacklogReview,
+        known: &Weights,
+        measured: &mut Weights,
+    ) -> bool {
+        let mut remaining = self
+            .monitoring
+            .blocks
+            .tracked
+            .range(review.next..)
+            .map(|(id, _)| *id);
+        let slice: Vec<_> = remaining.by_ref().take(BACKLOGS_PER_SLICE).collect();
+        let next = remaining.next();
+        for id in slice {
+            self.update_tracked_backlog(id);
+            self.block_or_weigh_backlog(id, known, measured);
+            self.report_if_blocked(id, review);
+        }
+        self.monitoring.update_flags();
+        review.next = next.unwrap_or_default();
+        next.is_some()
+    }
+
+    /// Measures a backlog, ends its block if that is due, and stops tracking it if it is empty.
+    fn update_tracked_backlog(&mut self, id: BacklogId) {
+        let measurement = match id {
+            BacklogId::Retained => Measurement::of_retained(self.sessions.retained_bytes),
+            BacklogId::Queue(queue) => Measurement::of(&self.queues.by_id, queue),
+        };
+        let feeds_blocked_backlog = self.feeds_blocked_backlog(id);
+        let blocks = &mut self.monitoring.blocks;
+        let Some(tracked) = blocks.tracked.get_mut(&id) else {
+            return;
+        };
+        tracked.update(measurement, blocks.database_bytes);
+        if blocks.blocked_count == 0 {
+            tracked.forwarded_bytes = 0;
+        }
+        let stays_blocked = match &tracked.block {
+            None => false,
+            Some(block) if *blocks.pressure.get(block.resource) == Stage::Normal => false,
+            Some(block) if block.cause == id => {
+                !tracked.growth.try_resume(block.resource, block.bytes)
+            }
+            Some(_) => feeds_blocked_backlog,
+        };
+        if stays_blocked {
+            return;
+        }
+        let has_state =
+            !measurement.is_empty() || tracked.forwarded_bytes > 0 || tracked.collection.is_some();
+        if has_state && blocks.pressure.is_near_limit() {
+            blocks.end_block(id);
+        } else {
+            blocks.forget(id);
+        }
+    }
+
+    /// Whether the backlog is blocked because of another, and that reason still holds.
+    fn feeds_blocked_backlog(&self, id: BacklogId) -> bool {
+        let blocks = &self.monitoring.blocks;
+        let (BacklogId::Queue(queue), Some(block)) = (id, blocks.block_of(id)) else {
+            return false;
+        };
+        let forwards =
+            |queue: &Queue| queue.has_dead_letter_exchange() || queue.holds_delayed_messages();
+        // The cause must be blocked for its own size, or two queues could keep each other blocked.
+        block.cause != id
+            && blocks
+                .block_of(block.cause)
+                .is_some_and(|other| other.cause == block.cause)
+            && self.queues.by_id.get(&queue).is_some_and(forwards)
+    }
+
+    fn block_or_weigh_backlog(&mut self, id: BacklogId, known: &Weights, measured: &mut Weights) {
+        let blocks = &mut self.monitoring.blocks;
+        let Some(tracked) = blocks.tracked.get_mut(&id) else {
+            return;
+        };
+        if tracked.block_if_blamed(&self.queues.by_id, id, blocks.pressure, known) {
+            blocks.blocked_count += 1;
+        }
+        for resource in Resource::ALL {
+            if tracked.block.is_none() && *blocks.pressure.get(resource) < Stage::Throttling {
+                measured.add(
+                    resource,
+                    tracked.growth.is_drained,
+                    tracked.growth.weight(resource),
+                );
+            }
+        }
+    }
+
+    fn report_if_blocked(&self, id: BacklogId, review: &mut BacklogReview) {
+        let Some(block) = self.monitoring.blocks.block_of(id) else {
+            return;
+        };
+        review.blocked_count += 1;
+        let largest = &mut review.largest;
+        if largest
+            .get(NAMED_MAX - 1)
+            .is_none_or(|least| block.bytes > least.bytes)
+            && let Some(backlog) = BacklogName::of(&self.queues.by_id, id)
+            && let Some(cause) = BacklogName::of(&self.queues.by_id, block.cause)
+        {
+            largest.push(BlockedBacklog {
+                backlog,
+                cause,
+                resource: block.resource,
+                bytes: block.bytes,
+            });
+            largest.sort_by_key(|blocked| Reverse(blocked.bytes));
+            largest.truncate(NAMED_MAX);
+        }
+    }
+
+    /// Sets the virtual host limit `max-bytes`.
+    #[doc(hidden)]
+    pub fn set_quota(&mut self, bytes_max: Option<u64>) {
+        let previous = self.quota_usage();
+        if previous.map(|usage| usage.bytes_max) == bytes_max {
+            return;
+        }
+        // Until the next scan, the first slice is a lower bound. For most shards it is exact.
+        let used_bytes = self.message_bytes_from(0);
+        let blocks = &mut self.monitoring.blocks;
+        blocks.quota = bytes_max.map(|max| {
+            let reason = format!("the virtual host has reached its max-bytes limit of {max} bytes");
+            (Quota::new(max, used_bytes), reason.into())
+        });
+        blocks.ended_count += u64::from(previous.is_some_and(|usage| usage.is_reached));
+        self.monitoring.update_flags();
+    }
+
+    /// Returns the state of the limit `max-bytes`, if it is set.
+    #[doc(hidden)]
+    pub fn quota_usage(&self) -> Option<QuotaUsage> {
+        let (quota, _) = self.monitoring.blocks.quota.as_ref()?;
+        Some(QuotaUsage {
+            used_bytes: quota.used_bytes,
+            bytes_max: quota.bytes_max,
+            is_reached: quota.is_reached,
+        })
+    }
+
+    /// Adds the messages in [`QUEUES_PER_SCAN`] slots from `start` to `sum_bytes`, and returns
+    /// whether there are more slots. After the last, the sum is compared with the quota.
+    #[doc(hidden)]
+    pub fn review_quota(&mut self, start: usize, sum_bytes: &mut u64) -> bool {
+        if self.monitoring.blocks.quota.is_none() {
+            return false;
+        }
+        *sum_bytes += self.message_bytes_from(start);
+        if start + QUEUES_PER_SCAN < self.queues.by_id.slot_count() {
+            return true;
+        }
+        let blocks = &mut self.monitoring.blocks;
+        if let Some((quota, _)) = &mut blocks.quota {
+            let was_reached = quota.is_reached;
+            quota.set_used_bytes(*sum_bytes);
+            blocks.ended_count += u64::from(was_reached && !quota.is_reached);
+        }
+        self.monitoring.update_flags();
+        false
+    }
+
+    /// Returns the size of the messages in one slice of slots. The first includes retained messages.
+    fn message_bytes_from(&self, start: usize) -> u64 {
+        let queues = &self.queues.by_id;
+        let resident = queues
+            .values_in_slots(start, QUEUES_PER_SCAN)
+            .into_iter()
+            .flatten()
+            .map(message_bytes);
+        let dormant = queues
+            .dormant_in_slots(start, QUEUES_PER_SCAN)
+            .map(|session| session.backlog().total_bytes);
+        let retained_bytes = if start == 0 {
+            self.sessions.retained_bytes
+        } else {
+            0
+        };
+        resident.chain(dormant).sum::<u64>() + retained_bytes
+    }
+}

@@ -1,0 +1,110 @@
+//! A shard's blocked backlogs: their review, and what can be read without the lock (ADR 0022).
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use menzil_core::{
+    BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard, Weights,
+};
+use parking_lot::Mutex;
+
+use super::ShardDriver;
+
+/// The atomics are copies of the shard's values, and are written only while it is locked.
+#[derive(Default)]
+pub(super) struct BlockState {
+    has_blocks: AtomicBool,
+    unblock_count: AtomicU64,
+    needs_review: AtomicBool,
+    report: Mutex<BlockReport>,
+}
+
+/// The result of the last review of a virtual host's backlogs.
+#[derive(Clone, Debug, Default)]
+pub struct BlockReport {
+    pub blocked_count: u64,
+    /// The largest blocked backlogs, in descending order.
+    pub largest: Vec<BlockedBacklog>,
+    pub quota: Option<QuotaUsage>,
+}
+
+impl BlockState {
+    /// Records a block that has begun in a batch.
+    #[inline]
+    pub(super) fn record_new_blocks(&self, shard: &Shard) {
+        if shard.has_blocks() {
+            self.has_blocks.store(true, Ordering::Release);
+        }
+    }
+}
+
+impl ShardDriver {
+    /// Whether publishing into any backlog of the virtual host is blocked.
+    pub fn has_blocks(&self) -> bool {
+        self.blocks.has_blocks.load(Ordering::Acquire)
+    }
+
+    /// A number that changes whenever a block ends. A waiting publish should then be tried again.
+    pub(crate) fn unblock_count(&self) -> u64 {
+        self.blocks.unblock_count.load(Ordering::Acquire)
+    }
+
+    pub fn block_report(&self) -> BlockReport {
+        self.blocks.report.lock().clone()
+    }
+
+    /// Sets the size of the local file that stores the virtual host's collections.
+    pub fn set_database_bytes(&self, bytes: u64) {
+        self.state.lock().shard.set_database_bytes(bytes);
+    }
+
+    pub(crate) fn needs_backlog_review(&self) -> bool {
+        self.blocks.needs_review.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_pressure(&self, pressure: Pressure) {
+        self.change_blocks(|shard| shard.set_pressure(pressure));
+    }
+
+    pub(super) fn set_quota(&self, bytes_max: Option<u64>) {
+        self.change_blocks(|shard| shard.set_quota(bytes_max));
+    }
+
+    /// Reviews the quota and all tracked backlogs; see [`Shard::review_backlogs`]. Returns the
+    /// number of additional slices that this took.
+    pub(crate) fn review_backlogs(&self, known: &Weights, measured: &mut Weights) -> usize {
+        let mut slice_count = 0;
+        let mut sum_bytes = 0;
+        while self.change_blocks(|shard| {
+            shard.review_quota(slice_count * QUEUES_PER_SCAN, &mut sum_bytes)
+        }) {
+            slice_count += 1;
+        }
+        let mut review = BacklogReview::default();
+        while self.change_blocks(|shard| shard.review_backlogs(&mut review, known, measured)) {
+            slice_count += 1;
+        }
+        let mut report = self.blocks.report.lock();
+        report.blocked_count = review.blocked_count;
+        report.largest = review.largest;
+        slice_count
+    }
+
+    fn change_blocks<T>(&self, change: impl FnOnce(&mut Shard) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state.shard);
+        let shard = &state.shard;
+        let blocks = &self.blocks;
+        blocks
+            .has_blocks
+            .store(shard.has_blocks(), Ordering::Release);
+        blocks
+            .unblock_count
+            .store(shard.unblock_count(), Ordering::Release);
+        blocks
+            .needs_review
+            .store(shard.needs_backlog_review(), Ordering::Release);
+        blocks.report.lock().quota = shard.quota_usage();
+        state.unlock_fair();
+        result
+    }
+}

@@ -1,0 +1,145 @@
+//! Tells the shards how short memory and disk space are, has them review their backlogs, and logs
+//! the blocks (ADR 0022). A shard without a quota is not locked unless a limit is near.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use menzil_base::log;
+use menzil_core::{BacklogName, Pressure, Weights};
+
+use super::replica_disks;
+use crate::driver::Node;
+use crate::driver::shard_driver::{InstanceId, ShardDriver};
+
+/// A review that takes more slices than this makes the monitor skip checks in proportion.
+const SLICES_PER_CHECK: usize = 40;
+/// The end of blocking is logged after this time, because a backlog with a slow consumer is blocked
+/// again and again.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+/// The maximum number of backlogs that the log names for one period of blocking in a virtual host.
+const LOGGED_MAX: usize = 10;
+
+#[derive(Default)]
+pub(super) struct BacklogMonitor {
+    checks_to_skip: usize,
+    /// The sum of the shards' counts of ended blocks.
+    unblock_count: u64,
+    periods: BTreeMap<InstanceId, BlockingPeriod>,
+}
+
+/// What has been logged since a virtual host began to block publishers.
+struct BlockingPeriod {
+    last_blocked_at: Instant,
+    logged: Vec<BacklogName>,
+    has_logged_quota: bool,
+}
+
+/// Tells a shard the pressure on this node and on the disks of its other replicas, and returns it.
+pub(crate) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
+    let mut pressure = *node.alarms.pressure.lock();
+    pressure.disk = pressure.disk.min(replica_disks::stage(node, shard));
+    if pressure.is_near_limit() || shard.needs_backlog_review() {
+        shard.set_pressure(pressure);
+    }
+    pressure
+}
+
+impl BacklogMonitor {
+    /// Blocks the thread.
+    pub(super) fn check(&mut self, node: &Node) {
+        let mut reviewed = Vec::new();
+        let mut is_throttling = false;
+        for shard in node.shards.all() {
+            let pressure = apply_pressure(node, &shard);
+            is_throttling |= pressure.is_near_limit() || shard.has_blocks();
+            // The report of a shard that has had blocks must be brought up to date.
+            if shard.needs_backlog_review() || self.periods.contains_key(&shard.instance_id()) {
+                reviewed.push((shard, pressure));
+            }
+        }
+        node.alarms
+            .is_throttling
+            .store(is_throttling, Ordering::Relaxed);
+
+        if self.checks_to_skip > 0 {
+            self.checks_to_skip -= 1;
+        } else {
+            let mut weights = Weights::default();
+            let mut slice_count = 0;
+            for (shard, _) in &reviewed {
+                slice_count += shard.review_backlogs(&Weights::default(), &mut weights);
+            }
+            self.checks_to_skip = slice_count / SLICES_PER_CHECK;
+
+            let mut previous = std::mem::take(&mut self.periods);
+            for (shard, pressure) in &reviewed {
+                if weights.exceed(*pressure) {
+                    shard.review_backlogs(&weights, &mut Weights::default());
+                }
+                let id = shard.instance_id();
+                if let Some(period) = log_changes(shard, previous.remove(&id)) {
+                    self.periods.insert(id, period);
+                }
+            }
+        }
+
+        let unblock_count = node.shards.all().map(|shard| shard.unblock_count()).sum();
+        if std::mem::replace(&mut self.unblock_count, unblock_count) != unblock_count {
+            node.wake_connections();
+        }
+    }
+}
+
+/// Logs new blocks, or the end of the period. Returns the period unless it is over.
+fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<BlockingPeriod> {
+    let report = shard.block_report();
+    let reached_quota = report.quota.filter(|quota| quota.is_reached);
+    if report.blocked_count == 0 && reached_quota.is_none() {
+        if period.as_ref()?.last_blocked_at.elapsed() < QUIET_TIME {
+            return period;
+        }
+        log::info(
+            "no backlog or quota blocks publishers any longer",
+            &[("virtual_host", &shard.name)],
+        );
+        return None;
+    }
+
+    let now = Instant::now();
+    let mut period = period.unwrap_or(BlockingPeriod {
+        last_blocked_at: now,
+        logged: Vec::new(),
+        has_logged_quota: false,
+    });
+    period.last_blocked_at = now;
+    if let Some(quota) = reached_quota
+        && !period.has_logged_quota
+    {
+        period.has_logged_quota = true;
+        log::warn(
+            "a virtual host has reached max-bytes: its publishers are blocked, consumers continue",
+            &[
+                ("virtual_host", &shard.name),
+                ("bytes", &quota.used_bytes),
+                ("limit", &quota.bytes_max),
+            ],
+        );
+    }
+    for blocked in report.largest {
+        if period.logged.len() < LOGGED_MAX && !period.logged.contains(&blocked.cause) {
+            log::warn(
+                "a backlog is using up the space: its publishers are blocked, all others continue",
+                &[
+                    ("virtual_host", &shard.name),
+                    ("backlog", &blocked.cause.to_string()),
+                    ("resource", &blocked.resource.name()),
+                    ("bytes", &blocked.bytes),
+                    ("blocked_backlogs", &report.blocked_count),
+                ],
+            );
+            period.logged.push(blocked.cause);
+        }
+    }
+    Some(period)
+}

@@ -1,0 +1,167 @@
+"""Near the disk limit, only the publishers of growing backlogs are throttled, and then blocked.
+
+Each node has a file system of its own, so that no other process changes its free space.
+"""
+
+import contextlib
+import json
+import subprocess
+
+import pytest
+
+from clustering.test_cluster_disks import SmallDisks
+from conftest import ready_count, settled_publish
+from support.ingest import put_rule
+from support.polling import until
+from test_full_disk import PERSISTENT, Publisher, declare, small_disk  # noqa: F401
+from watched import Watched
+
+MIB = 1 << 20
+BODY = b"x" * (MIB // 8)
+
+
+@pytest.fixture
+def node(small_disk):  # noqa: F811
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB"])) as own:
+        own.start()
+        yield own
+
+
+def leave_headroom(node, volume_mib, headroom_mib):
+    """Resizes the file system, and sets the limit this far below its free space."""
+    subprocess.run(["mount", "-o", f"remount,size={volume_mib}m", node.data.parent], check=True)
+    api = node.api()
+    api.put("watermarks", {"disk_free_limit": 0})
+    api.put("watermarks", {"disk_free_limit": api.get("watermarks")["disk_free"] - headroom_mib * MIB})
+
+
+def flood(conn, exchange, key, body=BODY, on_confirm=lambda _: None):
+    """Returns the reason for the block, and the number of messages that were confirmed before it."""
+    for count in range(1000):
+        conn.publish(1, exchange, key, body, PERSISTENT)
+        if (event := conn.read()).name == "connection.blocked" and "does not answer" not in event.reason:
+            return event.reason, count
+        while event.name != "basic.ack":
+            event = conn.read()
+        on_confirm(count + 1)
+    raise AssertionError("the publisher was never blocked")
+
+
+def findings(node, kind):
+    return [one for one in node.api().get("doctor")["findings"] if one["kind"] == kind]
+
+
+def test_a_high_limit_throttles_only_when_it_is_close(node):
+    leave_headroom(node, 73_000, 1024)
+    assert node.metrics()["menzil_watermark_near"] == 0
+    leave_headroom(node, 73_000, 450)
+    assert node.metrics()["menzil_watermark_near"] == 1
+
+
+def test_only_the_publisher_to_a_growing_queue_is_throttled(node):
+    culprit, innocent = node.amqp("grows", confirms=True), node.amqp("drained", confirms=True)
+    leave_headroom(node, 2048, 500)
+    assert node.watermarks()["alarms"] == [] and node.metrics()["menzil_watermark_near"] == 1
+
+    def publish(conn, queue):
+        settled_publish(conn, 1, "", queue, b"x" * 4 * MIB)
+        return node.metrics()["menzil_connections_slowed"]
+
+    innocent.call(1, "basic.consume", queue="drained", no_ack=True)
+    for _ in range(3):
+        assert publish(innocent, "drained") == 0
+        innocent.expect(1, "basic.deliver")
+    until(lambda: publish(culprit, "grows") == 1, "the throttling")
+    assert publish(innocent, "drained") <= 1
+    assert culprit.drain(0.01) == [], "a throttled connection is not blocked"
+    node.watermarks(disk_free_limit=0)
+    assert publish(culprit, "grows") == 0
+
+
+@pytest.mark.parametrize("grows", ["unacknowledged", "retained"])
+def test_unacknowledged_and_retained_messages_count_as_growth(node, grows):
+    conn, client = node.amqp("q", confirms=True), node.mqtt("c")
+    conn.call(1, "basic.consume", queue="q")
+    leave_headroom(node, 2048, 500)
+
+    def publish():
+        if grows == "retained":
+            client.publish(f"t/{client.next_id()}", b"x" * MIB, 1, True)
+        else:
+            settled_publish(conn, 1, "", "q", b"x" * MIB)
+            conn.expect(1, "basic.deliver")
+        return node.metrics()["menzil_connections_slowed"]
+
+    until(publish, "the throttling")
+
+
+def test_an_abandoned_queue_is_blocked_and_named_until_space_returns(node):
+    culprit, innocent = node.amqp("abandoned", confirms=True), node.amqp("small", confirms=True)
+    leave_headroom(node, 64, 16)
+    reason, count = flood(culprit, "", "abandoned")
+    assert reason == "low on disk: queue 'abandoned' is using up the space"
+    assert settled_publish(innocent, 1, "", "small", BODY, PERSISTENT).name == "basic.ack"
+    [finding] = until(lambda: findings(node, "publishers_blocked"), "the finding")
+    assert (finding["object"], finding["severity"]) == ("abandoned", "serious")
+    assert node.metrics()["menzil_backlogs_blocked"] == 1 and node.watermarks()["alarms"] == []
+    until(lambda: node.log_tail().count("queue 'abandoned'") == 1, "the log line")
+    [near] = findings(node, "low_limit")
+    assert "set_disk_free_limit" not in near["fix"], "the limit is already below 50 MB"
+
+    node.watermarks(disk_free_limit="1MB")
+    culprit.expect(1, "basic.ack")
+    assert ready_count(innocent, 1, "abandoned") == count + 1
+    until(lambda: node.metrics()["menzil_backlogs_blocked"] == 0, "the metric")
+
+
+def test_an_offline_session_is_blocked_until_it_is_deleted(node):
+    device = node.mqtt("device", clean=False)
+    device.subscribe(("t", 1))
+    device.sock.close()
+    publisher = node.amqp(confirms=True)
+    leave_headroom(node, 64, 16)
+    assert "MQTT session 'device'" in flood(publisher, "amq.topic", "t")[0]
+    node.mqtt("device", clean=True)
+    publisher.expect(1, "basic.ack")
+
+
+def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
+    put_rule(node, "readings", topic="t")
+    publisher = node.amqp(confirms=True)
+    leave_headroom(node, 64, 24)
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+
+    def wait_until_stored(count):
+        """Keeps the ingest queue empty, so that only the file grows."""
+        until(lambda: [one["count"] for one in node.api().get("collections/%2F")] == [count], "the document")
+
+    assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, wait_until_stored)[0]
+
+
+def test_the_quota_survives_a_restart_and_a_wrong_one_gets_an_example(node):
+    for route, value in ("vhost-limits/%2F/max-bytes", "1GB"), ("parameters/vhost-limits/%2F/x", {"max-bytes": 0.5}):
+        answer = node.api().request("PUT", route, {"value": value})
+        assert answer.status == 400 and "1073741824 for 1 GiB" in answer.json["reason"]
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
+    reason, count = flood(node.amqp("q", confirms=True), "", "q")
+    assert "max-bytes" in reason and count == 8
+    node.kill9()
+    node.start()
+    publisher = node.amqp(confirms=True)
+    assert flood(publisher, "", "q") == (reason, 0)
+    assert node.metrics()["menzil_vhosts_blocked"] == 1
+    assert node.api().get("definitions")["vhosts"][0]["limits"] == {"max-bytes": MIB}
+    node.api().delete("vhost-limits/%2F/max-bytes")
+    publisher.expect(1, "basic.ack")
+
+
+def test_the_disk_of_a_follower_blocks_a_queue_on_the_leader(tmp_path):
+    with SmallDisks(tmp_path, [200] * 2) as cluster:
+        leader, [follower] = cluster.leader(), cluster.followers()
+        declare(leader)
+        leave_headroom(follower, 64, 20)
+        publisher = Publisher(leader)
+        assert "queue 'q'" in flood(publisher.conn, "", "q")[0]
+        assert follower.api().get("watermarks")["alarms"] == []
+        follower.ctl("set_disk_free_limit", "2MB")
+        publisher.conn.expect(1, "basic.ack")
