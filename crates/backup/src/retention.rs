@@ -26,11 +26,15 @@ const REFUSALS_MAX: usize = 64;
 /// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first. The
 /// newest base at or before `cutoff_ms` is still needed, so it is not counted.
 pub(crate) fn count_expired_bases(bases: &[BaseName], cutoff_ms: u64) -> usize {
+    // A base that is dated in the future expires with the bases that follow it.
+    let retained = cutoff_ms.saturating_add(1)..=menzil_base::clock::system_ms();
     bases
         .iter()
-        .take_while(|base| base.time_ms <= cutoff_ms)
-        .count()
-        .saturating_sub(1)
+        .take_while(|base| !retained.contains(&base.time_ms))
+        .enumerate()
+        .filter(|(_, base)| base.time_ms <= cutoff_ms)
+        .last()
+        .map_or(0, |(position, _)| position)
 }
 
 /// Deletes everything that is older than `oldest_retained` and not part of it.
@@ -197,4 +201,23 @@ fn delete_log_before(archive: &Archive, id: &str, end: LogPosition) -> Result<()
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_base_in_the_future_expires_with_the_bases_that_follow_it() {
+        let bases = [10, u64::MAX, 30, 40].map(|time_ms| BaseName {
+            number: 0,
+            generation: 0,
+            first_log: 0,
+            time_ms,
+            run: 0,
+        });
+        for (cutoff_ms, expired_count) in [(5, 0), (20, 0), (35, 2), (u64::MAX, 3)] {
+            assert_eq!(count_expired_bases(&bases, cutoff_ms), expired_count);
+        }
+    }
 }
