@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_cluster::NodeId;
+use menzil_cluster::{GroupId, NodeId};
 use tokio::time::timeout;
 
 use super::closing::run_blocking;
@@ -66,14 +66,23 @@ pub(super) async fn find_unreached(
         .find(|id| cluster.trunks.try_open(*id).is_some())
 }
 
-/// Whether the successor does not reach an entry node that answers this node.
+/// Whether the successor does not reach an entry node that answers this node and is no voter.
+/// If that node is a voter, it is the alternative, and has the same broken link.
 pub(super) async fn is_cut_off(
     cluster: &Cluster,
     shard: &Arc<ShardDriver>,
+    group: GroupId,
     successor: NodeId,
 ) -> bool {
+    let is_voter = |id| {
+        cluster
+            .view()
+            .claims
+            .get(&group)
+            .is_none_or(|claim| claim.members.voters.contains(&id))
+    };
     match find_unreached(cluster, shard, successor).await {
-        Some(entry_node) => reaches(cluster, entry_node).await,
+        Some(entry_node) => !is_voter(entry_node) && reaches(cluster, entry_node).await,
         None => false,
     }
 }

@@ -243,9 +243,11 @@ impl Move {
         cluster: &Cluster,
         bytes: u64,
     ) -> Option<Result<Successor, Refusal>> {
+        let group = self.plan.leadership.group;
         loop {
             let answer = self.offer(cluster, bytes).await?;
-            if answer.is_ok() && !entry_nodes::is_cut_off(cluster, &self.shard, self.plan.to).await
+            if answer.is_ok()
+                && !entry_nodes::is_cut_off(cluster, &self.shard, group, self.plan.to).await
             {
                 return Some(answer);
             }
