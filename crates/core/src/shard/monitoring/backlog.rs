@@ -153,7 +153,8 @@ impl Measurement {
             message_bytes,
             disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes),
             memory_bytes,
-            removed_count: stream.map_or(queue.counters.left(), |stream| stream.first_offset),
+            removed_count: stream
+                .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer: stream.is_none() && queue.has_consumer_or_mqtt_client(),
             is_at_limit: is_at_limit(queue),
         }

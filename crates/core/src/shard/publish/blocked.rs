@@ -163,7 +163,7 @@ impl Shard {
         backlog: Option<&BlockReason>,
     ) -> Option<PublishBlock> {
         Some(PublishBlock {
-            reason: BlockReason::clone(backlog.or(self.monitoring.quota_block())?),
+            reason: BlockReason::clone(backlog.or_else(|| self.monitoring.quota_block())?),
             is_quota: backlog.is_none(),
         })
     }
