@@ -88,7 +88,10 @@ async fn check_quorums(
         return Ok(());
     };
     let is_other_absent = |id: &NodeId| *id != local_id && is_absent(&reachability, *id);
-    let remedy = if reachability.has_broken_link() {
+    let is_other_stopping = |id: &NodeId| *id != local_id && reachability.is_stopping(*id);
+    let remedy = if view.live_nodes.iter().any(is_other_stopping) {
+        "wait until the node that is stopping has started again"
+    } else if reachability.has_broken_link() {
         "repair the network between the other nodes"
     } else if staying_nodes.len() < catalog.members.iter().len() {
         "start the other nodes and wait until the removal of a node has finished"

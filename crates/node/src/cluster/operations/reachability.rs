@@ -88,7 +88,7 @@ impl Reachability {
         self.0.get(&id).is_some_and(|report| report.is_draining)
     }
 
-    fn is_stopping(&self, id: NodeId) -> bool {
+    pub(super) fn is_stopping(&self, id: NodeId) -> bool {
         self.0.get(&id).is_some_and(|report| report.is_stopping)
     }
 
