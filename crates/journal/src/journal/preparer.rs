@@ -369,12 +369,20 @@ impl<D: Disk> Journal<D> {
     /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
     /// checkpoint, a full disk could never be freed.
     fn grow_checkpoint_reserve_files(&self) -> Space {
-        match reserve::ensure_checkpoint_reserve_files(self, ExcessSpace::Keep) {
-            Err(error) if is_disk_full(&error) && self.expected_checkpoint_bytes() > 0 => {
-                Space::Full
+        while let Err(error) = reserve::ensure_checkpoint_reserve_files(self, ExcessSpace::Keep)
+            && is_disk_full(&error)
+            && self.expected_checkpoint_bytes() > 0
+        {
+            // Spare files may hold all the space that consumers have freed. If no segment is
+            // prepared, one is kept to replace the segment reserved for a full disk.
+            let state = lock_mutex(&self.preparer.state);
+            let has_excess_spare = state.spares.len() > usize::from(state.prepared.is_empty());
+            drop(state);
+            if !has_excess_spare || !self.remove_spare_segment() {
+                return Space::Full;
             }
-            _ => Space::Ample,
         }
+        Space::Ample
     }
 
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one

@@ -109,6 +109,22 @@ fn a_checkpoint_on_a_full_disk_uses_its_reserve_and_frees_segments() {
 }
 
 #[test]
+fn the_checkpoint_reserves_take_the_space_of_a_spare_segment() {
+    let options = Options {
+        checkpoint_reserve_bytes: 8 << 10,
+        ..small_options()
+    };
+    let (disk, journal) = full_disk(options);
+    fill(&journal, || journal.has_room(1000));
+    checkpoint(&journal, 1, b"state", &[]).unwrap();
+    journal.expect_checkpoint_bytes(10 << 10);
+    journal.prepare().unwrap();
+    for name in ["checkpoint-reserve", "checkpoint-reserve-2"] {
+        assert!(disk.open(name).unwrap().len().unwrap() >= 10 << 10);
+    }
+}
+
+#[test]
 fn reserves_are_whole_pages() {
     let options = Options {
         checkpoint_reserve_bytes: 10_001,
