@@ -86,7 +86,17 @@ impl BacklogMonitor {
 
         let unblock_count = node.shards.all().map(|shard| shard.unblock_count()).sum();
         if std::mem::replace(&mut self.unblock_count, unblock_count) != unblock_count {
-            node.wake_connections();
+            wake_held_connections(node);
+        }
+    }
+}
+
+/// Lets held publishes be tried again. Other connections are not woken, because a backlog with a
+/// slow consumer can end a block at every check.
+fn wake_held_connections(node: &Node) {
+    for connection in node.connections.lock().values() {
+        if connection.flow.is_held() {
+            connection.wake.notify_one();
         }
     }
 }
