@@ -323,11 +323,15 @@ impl BrokerConnection {
 
     /// Tells a destination that the link's source is in the same virtual host. The quota then only
     /// throttles the link, which may be what takes the messages to their consumers.
-    pub(crate) fn set_same_virtual_host(&mut self, node: &Node) -> Result<(), LinkError> {
+    pub(crate) fn set_same_virtual_host(
+        &mut self,
+        node: &Node,
+        source: Name,
+    ) -> Result<(), LinkError> {
         match self {
-            Self::Local(end) => end.origin = MessageOrigin::SameVirtualHost,
+            Self::Local(end) => end.origin = MessageOrigin::Queue(source),
             Self::Tunnel(end) if node.has_feature_level(feature_level::RELEASE_0_4) => {
-                end.set_same_virtual_host()?;
+                end.set_same_virtual_host(source)?;
             }
             Self::Tunnel(_) | Self::Amqp091(_) | Self::Amqp10(_) => {}
         }

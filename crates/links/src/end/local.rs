@@ -123,7 +123,7 @@ impl LocalConnection {
         if self.is_over_quota() && self.quota_throttle.throttled_until().is_some() {
             return Ok(0);
         }
-        self.client.count_unblocked(messages, self.origin).await
+        self.client.count_unblocked(messages, &self.origin).await
     }
 
     fn is_over_quota(&self) -> bool {
@@ -158,7 +158,7 @@ impl LocalConnection {
                     .collect();
             }
         }
-        if self.origin == MessageOrigin::SameVirtualHost && self.is_over_quota() {
+        if self.origin != MessageOrigin::New && self.is_over_quota() {
             let sizes = messages
                 .iter()
                 .map(|message| message.borrowed().total_bytes());

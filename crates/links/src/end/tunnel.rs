@@ -127,9 +127,9 @@ impl Tunnel {
             .queue_frame(|out| TunnelRequest::Send(request).encode(out))
     }
 
-    pub(super) fn set_same_virtual_host(&mut self) -> Result<(), LinkError> {
+    pub(super) fn set_same_virtual_host(&mut self, source: Name) -> Result<(), LinkError> {
         self.connection
-            .queue_frame(|out| TunnelRequest::SameVirtualHost.encode(out))
+            .queue_frame(|out| TunnelRequest::SameVirtualHost(source).encode(out))
     }
 
     /// Returns how many messages may be published now, or why the leader blocks publishers.

@@ -145,7 +145,8 @@ pub(super) async fn open_destination(
     handover::check_leadership(&cx)?;
     let is_same = |source: &Uri| source.protocol == Protocol::Local && source.vhost == uri.vhost;
     if cx.spec.source_uris.iter().all(is_same) {
-        end.set_same_virtual_host(&cx.connect_context.node)?;
+        let source = cx.spec.source.queue(&uri.vhost).name;
+        end.set_same_virtual_host(&cx.connect_context.node, source)?;
     }
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {

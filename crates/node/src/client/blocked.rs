@@ -1,17 +1,20 @@
 //! Keeps an in-process client from adding to a blocked backlog (ADR 0022).
 
 use menzil_core::{BlockReason, Publish, Request};
-use menzil_model::QueueId;
+use menzil_model::{Name, QueueId};
 
 use super::{Client, ClientError};
 
 /// Where a client's messages come from.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum MessageOrigin {
     /// The messages are new to the virtual host.
     New,
     /// The messages leave another queue of the virtual host, so its quota does not stop them.
     SameVirtualHost,
+    /// As `SameVirtualHost`, from the named queue. The backlog for which that queue is blocked does
+    /// not stop them either, so that dead letters can return to the queue that they came from.
+    Queue(Name),
 }
 
 impl Client {
@@ -20,7 +23,7 @@ impl Client {
     pub async fn count_unblocked(
         &mut self,
         messages: &[&Publish],
-        origin: MessageOrigin,
+        origin: &MessageOrigin,
     ) -> Result<usize, ClientError> {
         match (self.first_blocked(messages, origin), messages.first()) {
             (Some((0, reason)), Some(&first)) => {
@@ -35,7 +38,7 @@ impl Client {
 
     /// Fails if a new message would reach a blocked backlog.
     pub(super) async fn check_unblocked(&mut self, publish: &Publish) -> Result<(), ClientError> {
-        self.count_unblocked(&[publish], MessageOrigin::New)
+        self.count_unblocked(&[publish], &MessageOrigin::New)
             .await
             .map(drop)
     }
@@ -53,16 +56,29 @@ impl Client {
     fn first_blocked(
         &self,
         messages: &[&Publish],
-        origin: MessageOrigin,
+        origin: &MessageOrigin,
     ) -> Option<(usize, BlockReason)> {
         if !self.shard.has_blocks() {
             return None;
         }
         let mut batch = self.shard.batch(&self.node);
+        let source = match origin {
+            MessageOrigin::Queue(name) => batch.shard().topology().queue(name.as_bytes()),
+            MessageOrigin::New | MessageOrigin::SameVirtualHost => None,
+        };
+        let source_reason = source
+            .and_then(|queue| batch.shard().find_queue_block(queue))
+            .map(|block| block.reason);
         messages.iter().enumerate().find_map(|(index, message)| {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
-            (origin == MessageOrigin::New || !block.is_quota).then_some((index, block.reason))
+            let is_exempt = if block.is_quota {
+                *origin != MessageOrigin::New
+            } else {
+                // A reason names the backlog that causes the block.
+                source_reason.as_ref() == Some(&block.reason)
+            };
+            (!is_exempt).then_some((index, block.reason))
         })
     }
 }

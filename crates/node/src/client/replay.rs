@@ -302,7 +302,7 @@ impl Client {
         if let Request::Publish(publish) = &publish
             && !self.is_blocked_backlog(task.selection.cursor.queue)
             && let Err(ClientError::Blocked(reason)) = self
-                .count_unblocked(&[publish], MessageOrigin::SameVirtualHost)
+                .count_unblocked(&[publish], &MessageOrigin::SameVirtualHost)
                 .await
         {
             report.interruption = Some(reason);

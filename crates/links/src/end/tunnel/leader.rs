@@ -145,8 +145,8 @@ impl ServedEnd<'_> {
                         &result.map_or_else(TunnelResponse::Failed, done),
                     );
                 }
-                Some(TunnelRequest::SameVirtualHost) => {
-                    self.end.origin = MessageOrigin::SameVirtualHost;
+                Some(TunnelRequest::SameVirtualHost(source)) => {
+                    self.end.origin = MessageOrigin::Queue(source);
                 }
                 Some(TunnelRequest::ReopenChannel) => {
                     self.end.reopen_channel().await?;

@@ -35,8 +35,8 @@ pub(super) enum TunnelRequest {
     Send(Request),
     Publish(Publish),
     Close,
-    /// The link's source is in the virtual host of this destination. It needs release 0.4.
-    SameVirtualHost,
+    /// The link's source is this queue in the destination's virtual host. It needs release 0.4.
+    SameVirtualHost(Name),
 }
 
 /// A reply or a notification from the leader to the link.
@@ -80,7 +80,10 @@ impl TunnelRequest {
                 put_message(message, out);
             }
             Self::Close => out.put_u8(CLOSE),
-            Self::SameVirtualHost => out.put_u8(SAME_VIRTUAL_HOST),
+            Self::SameVirtualHost(source) => {
+                out.put_u8(SAME_VIRTUAL_HOST);
+                out.put_short_string(source.as_bytes());
+            }
         }
         Ok(())
     }
@@ -106,7 +109,7 @@ impl TunnelRequest {
             IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
             PUBLISH => Self::Publish(read_message(reader)?),
             CLOSE => Self::Close,
-            SAME_VIRTUAL_HOST => Self::SameVirtualHost,
+            SAME_VIRTUAL_HOST => Self::SameVirtualHost(read_name(reader)?),
             _ => return None,
         })
     }
