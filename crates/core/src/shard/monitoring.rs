@@ -37,12 +37,13 @@ use menzil_model::{ConnectionId, ExchangeId, Map, Message, QueueId};
 use super::Shard;
 use super::session::message_with_amqp_fields;
 use crate::api::{ChannelKey, PublishRef, Warnings};
-use crate::mqtt::{TopicPublish, TopicRoute};
+use crate::mqtt::{SessionTarget, TopicNotes, TopicPublish, TopicRoute};
+use crate::publish_rules::drops_while_offline;
 use crate::routing::Route;
 use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
 use crate::statistics::Traffic;
-use backlog::BacklogId;
+use backlog::{BacklogId, Measurement};
 
 pub use backlog::{BacklogKind, BacklogName};
 pub use blocks::BlockReason;
@@ -250,7 +251,8 @@ impl Monitoring {
         route: &Route,
     ) {
         if self.is_near_watermark {
-            let sessions = route.sessions.iter().map(|target| target.session);
+            let notes = TopicNotes::read(&route.mqtt_metadata).unwrap_or_default();
+            let sessions = receiving_sessions(queues, settings, &route.sessions, notes.qos);
             let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.count_queue_growth(
                 queues,
@@ -269,6 +271,23 @@ impl Monitoring {
             );
         }
     }
+}
+
+/// Returns the sessions among `targets`, without the offline ones that drop a message of this QoS.
+fn receiving_sessions<'a>(
+    queues: &'a Queues,
+    settings: &ShardSettings,
+    targets: &'a [SessionTarget],
+    qos: u8,
+) -> impl Iterator<Item = QueueId> + Clone + use<'a> {
+    let queues_qos0 = settings.sessions.queue_qos0;
+    targets
+        .iter()
+        .filter(move |target| {
+            let is_connected = Measurement::of(&queues.by_id, target.session).has_consumer;
+            !drops_while_offline(qos.min(target.options.qos()), is_connected, queues_qos0)
+        })
+        .map(|target| target.session)
 }
 
 impl Shard {
@@ -296,18 +315,19 @@ impl Shard {
     ) {
         let targets = route.queues.iter().copied();
         if self.monitoring.is_near_watermark {
-            let subscribers = route.sessions.iter().map(|target| target.session);
+            let subscribers =
+                receiving_sessions(&self.queues, &self.settings, &route.sessions, publish.qos);
             let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.monitoring.count_queue_growth(
                 &self.queues,
                 targets.clone().chain(subscribers).chain(shared_queues),
-                publish.payload_bytes(),
+                publish.total_bytes(),
             );
             if publish.retain {
                 self.monitoring.count_retained_growth(
                     &self.queues,
                     self.sessions.retained_bytes,
-                    publish.payload_bytes(),
+                    publish.total_bytes(),
                 );
             }
         }

@@ -9,9 +9,11 @@ import subprocess
 
 import pytest
 
+import rawmqtt
 from clustering.test_cluster_disks import SmallDisks
 from conftest import ready_count, settled_publish
 from support.ingest import put_rule
+from support.message_imports import line
 from support.polling import until
 from test_full_disk import PERSISTENT, Publisher, declare, small_disk  # noqa: F401
 from watched import Watched
@@ -165,3 +167,58 @@ def test_the_disk_of_a_follower_blocks_a_queue_on_the_leader(tmp_path):
         assert follower.api().get("watermarks")["alarms"] == []
         follower.ctl("set_disk_free_limit", "2MB")
         publisher.conn.expect(1, "basic.ack")
+
+
+@pytest.mark.parametrize("route, body", [("q/import", line(BODY.decode())), ("source/copy", {"to": "q", "count": 1})],
+                         ids=["import", "copy"])
+def test_an_import_or_a_copy_is_stopped_before_the_alarm(node, route, body):
+    settled_publish(node.amqp("q", "source", confirms=True), 1, "", "source", BODY, PERSISTENT)
+    leave_headroom(node, 64, 16)
+    answers = (node.api().request("POST", f"queues/%2F/{route}", body).body for _ in range(1000))
+    assert b"queue 'q' is using up the space" in next(answer for answer in answers if b"low on disk" in answer)
+
+
+def test_a_shovel_returns_dead_letters_to_the_queue_that_is_blocked_for_them(node):
+    publisher = node.amqp("dead", confirms=True)
+    arguments = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    publisher.call(1, "queue.declare", queue="work", durable=True, arguments=arguments)
+    leave_headroom(node, 64, 16)
+    assert "queue 'dead'" in flood(publisher, "", "work")[0]
+    worker = node.amqp()
+    worker.call(1, "basic.consume", queue="work", no_ack=True)
+    shovel = {"src-uri": "amqp:///%2F", "src-queue": "dead", "dest-uri": "amqp:///%2F", "dest-queue": "work"}
+    node.api().put("parameters/shovel/%2F/back", {"value": shovel})
+    worker.expect(1, "basic.deliver")
+
+
+def test_the_quota_ignores_messages_that_offline_sessions_drop(node):
+    for number in range(10):
+        device = node.mqtt(f"device-{number}", clean=False)
+        device.subscribe(("t", 0))
+        device.disconnect()
+    until(lambda: node.api().get("connections") == [], "the sessions to be offline")
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
+    client, conn = node.mqtt("c"), node.amqp("q", confirms=True)
+    for _ in range(5):
+        client.publish("t", BODY, 1)
+        conn.publish(1, "amq.topic", "t", BODY)
+        while (event := conn.read()).name != "basic.ack":
+            assert event.name != "connection.blocked" or "max-bytes" not in event.reason
+
+
+def test_the_quota_counts_mqtt_properties_and_throttles_retained_messages(node):
+    node.watermarks(disk_free_limit=0)
+    conn, client = node.amqp("q", confirms=True), node.mqtt("c", level=5)
+    conn.call(1, "queue.bind", queue="q", exchange="amq.topic", routing_key="t")
+    client.subscribe(("commands", 1))
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": 1000})
+    correlation_data = b"\x09" + rawmqtt.text("x" * 2000)
+    client.publish("t", b"", 1, properties=correlation_data)
+    client.ping()
+    assert flood(conn, "", "q", b"x")[1] == 0
+
+    def publish():
+        client.publish("status", b"x" * MIB, 1, True)
+        return node.metrics()["menzil_connections_slowed"]
+
+    until(publish, "the throttling")

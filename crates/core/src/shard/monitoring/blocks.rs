@@ -182,7 +182,8 @@ impl Blocks {
             // The message may replace another, so it is counted only once it is stored.
             quota.observe(BacklogId::Retained, &measurement, 0);
         }
-        if self.track(queues, BacklogId::Retained, measurement, bytes, 1) {
+        let is_growing = self.track(queues, BacklogId::Retained, measurement, bytes, 1);
+        if is_growing || self.quota_block().is_some() {
             bytes
         } else {
             0

@@ -149,6 +149,14 @@ impl Shard {
         if is_journaled && let MessageSource::Import(Some(id)) = source {
             admission.accompanying_facts.push(id.to_fact());
         }
+        // A move adds nothing to the virtual host.
+        if !matches!(source, MessageSource::Move(..)) {
+            self.monitoring.count_queue_growth(
+                &self.queues,
+                admission.entries.iter().map(|entry| entry.queue),
+                publish.message.total_bytes(),
+            );
+        }
 
         let index = self.enqueue_message(
             cx,
