@@ -33,12 +33,12 @@ def publish_alone(node, topic, payload, **options):
         return puback(client, topic, payload, **options)
 
 
-def checkpoints_pass(node, until):
+def checkpoints_pass(node, until, has_room=lambda: False):
     """Each virtual host and the catalog have had one, and somebody took what that gave back to the disk."""
     before = node.stats()
     node.api().put("global-parameters/now", {"value": before["uptime_ms"]})
     due = before["journal"]["checkpoints"] + len(before["virtual_hosts"]) + 1
-    until(lambda: node.stats()["journal"]["checkpoints"] >= due, "checkpoints on a full disk")
+    until(lambda: node.stats()["journal"]["checkpoints"] >= due or has_room(), "checkpoints on a full disk")
     take_all_space(node.data.parent)
 
 
@@ -46,17 +46,25 @@ def fill(node, until, under="backlog", **options):
     """Publishes 8 MiB; then somebody takes the rest of the disk, and publishing goes on until nothing fits, not even
     after a checkpoint. Returns how many were acknowledged."""
     count, before = 0, None
-    while count != before:
-        before = count
-        for body in (BODY, b""):
-            while (reason := publish_alone(node, f"{under}/{count}", b"%d:" % count + body, **options)) == 0:
-                count += 1
-                if count == 500:
-                    take_all_space(node.data.parent)
+
+    def publish(body):
+        nonlocal count
+        if reason := publish_alone(node, f"{under}/{count}", b"%d:" % count + body, **options):
             assert reason == QUOTA_EXCEEDED and count >= 500
-        if count != before:
-            checkpoints_pass(node, until)
-    return count
+            return False
+        count += 1
+        if count == 500:
+            take_all_space(node.data.parent)
+        return True
+
+    # At any time, a checkpoint may free the space for another segment. That ends the alarm and its frequent checkpoints.
+    while True:
+        while publish(BODY) or all(publish(b"") for _ in range(50)):
+            pass
+        if count == before:
+            return count
+        before = count
+        checkpoints_pass(node, until, has_room=lambda: publish(BODY))
 
 
 def drains(node, count, until):
