@@ -120,9 +120,14 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
 
     /// Inserts an item, replacing any item with the same key.
     pub(crate) fn insert(&mut self, key: K, item: V) -> SlotIndex {
+        self.insert_boxed(key, Box::new(item))
+    }
+
+    /// Like [`SlotMap::insert`], for an item that is already allocated.
+    pub(crate) fn insert_boxed(&mut self, key: K, item: Box<V>) -> SlotIndex {
         let index = self.slot_of(&key).unwrap_or_else(|| self.allocate_slot());
         if let Some(slot) = self.items.get_mut(index.position()) {
-            *slot = Some((key, Box::new(item)));
+            *slot = Some((key, item));
             self.indexes.insert(key, index);
         }
         self.record_change(index);

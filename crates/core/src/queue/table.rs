@@ -41,6 +41,29 @@ pub(crate) struct QueueTable {
     /// The memory of the messages that sessions evicted when they became dormant, and that the
     /// shard's total still includes.
     evicted_bytes: u64,
+    spare_boxes: SpareBoxes,
+}
+
+/// The allocations of queues that have become dormant. A queue is aligned to a cache line, and glibc
+/// cannot reuse a freed block for an aligned one of the same size. Without these boxes, rebuilding
+/// many sessions in turn would therefore grow the heap by a queue for each.
+#[derive(Debug, Default)]
+struct SpareBoxes([Option<Box<Queue>>; 8]);
+
+impl SpareBoxes {
+    fn allocate(&mut self, queue: Queue) -> Box<Queue> {
+        let Some(mut spare) = self.0.iter_mut().find_map(Option::take) else {
+            return Box::new(queue);
+        };
+        *spare = queue;
+        spare
+    }
+
+    fn recycle(&mut self, queue: Box<Queue>) {
+        if let Some(free) = self.0.iter_mut().find(|spare| spare.is_none()) {
+            *free = Some(queue);
+        }
+    }
 }
 
 /// A queue, or an offline session that is dormant.
@@ -89,6 +112,7 @@ impl QueueTable {
             last_copy: None,
             recent_offline: VecDeque::new(),
             evicted_bytes: 0,
+            spare_boxes: SpareBoxes::default(),
         }
     }
 
@@ -119,6 +143,7 @@ impl QueueTable {
                 .resident
                 .restore_item(index, queue.definition.id, queue);
         };
+        self.spare_boxes.recycle(queue);
 
         if self.dormant.len() <= position {
             self.dormant.resize_with(position + 1, || None);
@@ -284,9 +309,10 @@ impl QueueTable {
     fn make_resident(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
         let dormant_box = self.dormant.get_mut(index.position())?.as_deref_mut()?;
         let DormantSlot { session, copy } = dormant_box.take_if(|slot| slot.session.id == id)?;
-        let mut queue = copy
-            .into_inner()
-            .unwrap_or_else(|| Box::new(self.copy_dormant_queue(&session)));
+        let mut queue = copy.into_inner().unwrap_or_else(|| {
+            let queue = self.copy_dormant_queue(&session);
+            self.spare_boxes.allocate(queue)
+        });
         if !session.is_connected() {
             self.record_resident_offline(index);
         }
@@ -357,7 +383,8 @@ impl QueueTable {
         // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
         let is_session = queue.role.session().is_some();
-        let index = self.resident.insert(id, queue);
+        let queue = self.spare_boxes.allocate(queue);
+        let index = self.resident.insert_boxed(id, queue);
         if is_session {
             self.record_resident_offline(index);
         }

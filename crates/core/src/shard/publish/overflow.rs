@@ -9,7 +9,7 @@ use menzil_model::{Fact, Message, QueueId};
 use super::admission::{PendingEntries, PendingEntry};
 use crate::delivery::{ConsumerRef, sequences_to_ranges};
 use crate::publish_rules as rules;
-use crate::queue::{Overflow, Queue};
+use crate::queue::{Overflow, Queue, StoredQueue};
 use crate::shard::declare::policy::DROPS_PER_CALL_MAX;
 use crate::shard::{Clients, Queues};
 
@@ -67,7 +67,15 @@ impl Queues {
         pending: &PendingEntries,
         drops_max: usize,
     ) -> Option<(Ranges, bool)> {
-        let queue = &*self.by_id.get_or_copy(&id)?;
+        // A broadcast copies every full session, so the copy is not allocated on the heap.
+        let copy;
+        let queue = match self.by_id.get_stored(self.by_id.slot_of(&id)?, id)? {
+            StoredQueue::Queue(queue) => queue,
+            StoredQueue::Offline(session) => {
+                copy = self.by_id.copy_dormant_queue(session);
+                &copy
+            }
+        };
         let added = pending.entries_of(id);
         let drops_max = drops_max.saturating_add(added.len());
         let added_bytes = pending.totals_of(id).bytes;
