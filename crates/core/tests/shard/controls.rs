@@ -156,3 +156,15 @@ fn a_consumer_is_suspended_unless_it_has_acknowledged_a_similar_batch() {
     assert_eq!(deliveries(&world.publish("", "q", "")), 0);
     assert_eq!(suspend(&mut world, None), 1);
 }
+
+#[test]
+fn consumers_that_exceed_the_budget_only_together_are_suspended() {
+    let mut world = backlog(Table::empty(), 400);
+    world.set_paused("q", true);
+    world.consume(key(1, 1), "q", "a");
+    world.consume(key(1, 1), "q", "b");
+    world.set_paused("q", false);
+    suspend(&mut world, Some(300));
+    assert_eq!(deliveries(&world.publish("", "q", "")), 0);
+    assert_eq!(suspend(&mut world, Some(400)), 1);
+}

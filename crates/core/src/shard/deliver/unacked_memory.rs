@@ -9,8 +9,9 @@ use crate::api::{Context, Effects, Log};
 use crate::delivery::Consumer;
 use crate::shard::{Clients, Shard};
 
-/// Any consumer may hold this many deliveries, so that it can acknowledge them in batches.
-const ALWAYS_ALLOWED_DELIVERIES: u64 = 10_000;
+/// The bounds of the deliveries that any consumer may hold, so that it can acknowledge in batches.
+const ALLOWANCE_MIN: u64 = 100;
+const ALLOWANCE_MAX: u64 = 10_000;
 
 /// The consumers of a shard that hold too many deliveries.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,10 +26,11 @@ impl Shard {
     /// Counts the deliveries of the consumers that [`Shard::suspend_consumers`] would suspend.
     #[doc(hidden)]
     pub fn excessive_unacked(&self, budget: u64) -> ExcessiveUnacked {
+        let allowance = self.clients.unacked_allowance(budget);
         let mut found = ExcessiveUnacked::default();
         for consumer in self.clients.consumers.values() {
             found.has_suspended |= consumer.is_suspended;
-            if self.clients.holds_too_many(consumer, budget) {
+            if self.clients.holds_too_many(consumer, allowance, budget) {
                 found.deliveries += consumer.unsettled;
             }
         }
@@ -45,8 +47,9 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
+        let allowance = budget.map_or(0, |budget| self.clients.unacked_allowance(budget));
         let should_suspend = |consumer: &Consumer| {
-            budget.is_some_and(|budget| self.clients.holds_too_many(consumer, budget))
+            budget.is_some_and(|budget| self.clients.holds_too_many(consumer, allowance, budget))
         };
         let changed: Vec<_> = self
             .clients
@@ -66,8 +69,19 @@ impl Shard {
 }
 
 impl Clients {
-    fn holds_too_many(&self, consumer: &Consumer, budget: u64) -> bool {
-        if consumer.prefetch != 0 || consumer.unsettled <= ALWAYS_ALLOWED_DELIVERIES {
+    /// Returns how many deliveries any consumer may hold. Consumers share the budget, because all
+    /// workers of an application usually have the same fault.
+    fn unacked_allowance(&self, budget: u64) -> u64 {
+        let count = self
+            .consumers
+            .values()
+            .filter(|consumer| consumer.prefetch == 0 && consumer.unsettled > ALLOWANCE_MIN)
+            .count() as u64;
+        (budget / count.max(1)).clamp(ALLOWANCE_MIN, ALLOWANCE_MAX)
+    }
+
+    fn holds_too_many(&self, consumer: &Consumer, allowance: u64, budget: u64) -> bool {
+        if consumer.prefetch != 0 || consumer.unsettled <= allowance {
             return false;
         }
         self.channels.get(&consumer.channel).is_some_and(|channel| {
