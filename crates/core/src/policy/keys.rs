@@ -133,6 +133,10 @@ impl PolicyKey {
         !unsupported.contains(&self.name)
     }
 
+    pub(super) fn is_delivery_control(&self) -> bool {
+        matches!(self.name, DELIVERY_RATE | MAX_UNACKED)
+    }
+
     /// Returns the equivalent exchange argument, if the key affects exchanges.
     pub(crate) fn exchange_argument_name(&self) -> Option<&'static str> {
         match self.name {

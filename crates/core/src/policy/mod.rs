@@ -89,13 +89,22 @@ impl Policy {
             ObjectKind::QuorumQueue,
             ObjectKind::Stream,
         ];
+        // A delivery control must not change the retention of a stream. A policy still applies to
+        // streams after one is added, and a policy with nothing else does not apply to them.
+        let has_other_keys =
+            keys().any(|key| !key.is_delivery_control() && key.name != LAYERED_KEY);
+        let supports = |kind: ObjectKind| {
+            keys().all(|key| {
+                key.is_supported_by(kind) || (has_other_keys && key.is_delivery_control())
+            })
+        };
         Self {
             pattern: Pattern::stored(&definition.pattern),
             is_layered: matches!(
                 definition.definition.find(LAYERED_KEY.as_bytes()),
                 Some(Value::Bool(true))
             ),
-            supported_kinds: kinds.map(|kind| keys().all(|key| key.is_supported_by(kind))),
+            supported_kinds: kinds.map(supports),
             definition,
         }
     }
