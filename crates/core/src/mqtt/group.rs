@@ -66,7 +66,7 @@ pub(crate) struct SharedSubscriptionGroup {
     /// The number of members that subscribed with QoS 1 or 2.
     qos1_or_2_count: usize,
     /// Whether queued messages are kept after the last member leaves, which is the case if that
-    /// member had lost its read permission.
+    /// member had lost its read permission, or if the queue was paused.
     keeps_backlog: bool,
 }
 
@@ -130,6 +130,16 @@ impl SharedSubscriptionGroup {
     /// Returns all members, connected or offline.
     pub(crate) fn members(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.members.keys().copied()
+    }
+
+    /// Whether every member is connected and has the read permission.
+    pub(crate) fn are_all_members_connected(&self) -> bool {
+        self.rotation.len() == self.members.len()
+    }
+
+    /// Keeps the queued messages for a future member.
+    pub(crate) fn keep_backlog(&mut self) {
+        self.keeps_backlog = true;
     }
 
     /// Advances the round-robin order past the member at this position.

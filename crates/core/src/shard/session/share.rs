@@ -46,6 +46,7 @@ impl Shard {
             if is_last_member
                 && let Some(queue_id) = group.queue
                 && let Some(queue) = self.queues.by_id.get(&queue_id)
+                && !queue.is_paused()
             {
                 let assigned = self.queues.find_session(id).map_or(0, |session| {
                     session
@@ -232,11 +233,20 @@ impl Shard {
             .schedule_shared_queue(&mut self.queues, filter);
     }
 
-    /// Deletes the shared subscriptions that have no members, except those that must keep their
-    /// queued messages for future members.
+    /// Deletes the shared subscriptions that have no members, except those that are paused or must
+    /// keep their queued messages for future members.
     pub(super) fn delete_unused_shared_queues(&mut self, cx: &mut Context<'_>) {
         for (id, keeps_backlog) in self.sessions.groups.queues_without_members() {
             let queue = self.queues.by_id.get(&id);
+            if let Some(queue) = queue
+                && queue.is_paused()
+                && let Some(filter) = queue.role.shared_subscription_filter()
+                && let Some(group) = self.sessions.groups.get_mut(filter)
+            {
+                // The queue may be resumed before a member returns.
+                group.keep_backlog();
+                continue;
+            }
             let is_empty = queue.is_none_or(|queue| queue.index.len() == 0);
             if is_empty || !keeps_backlog {
                 let ready = queue.map_or(0, |queue| queue.index.ready_count());
