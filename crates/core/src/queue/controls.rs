@@ -27,6 +27,8 @@ pub enum DeliveryControl {
 pub(crate) struct DeliveryControls {
     is_paused: bool,
     schedule: Option<DeliverySchedule>,
+    /// The unacknowledged entries of a shared subscription that are assigned to offline members.
+    offline_assignment_count: u64,
 }
 
 impl DeliveryControls {
@@ -35,6 +37,7 @@ impl DeliveryControls {
             Box::new(Self {
                 is_paused: false,
                 schedule: settings.delivery_rate.map(DeliverySchedule::new),
+                offline_assignment_count: 0,
             })
         })
     }
@@ -90,13 +93,28 @@ impl Queue {
         by_rate.min(self.remaining_unacked())
     }
 
+    /// Excludes entries of offline members from `max-unacked`. Returns whether that made room.
+    pub(crate) fn set_offline_assignment_count(&mut self, count: u64) -> bool {
+        self.controls.as_mut().is_some_and(|controls| {
+            std::mem::replace(&mut controls.offline_assignment_count, count) < count
+        })
+    }
+
     fn remaining_unacked(&self) -> u64 {
         let Some(limit) = self.settings.unacked_max else {
             return u64::MAX;
         };
         // The index counts these entries as unacknowledged, but no client holds them.
         let returned = self.pending_dead_letter_count() + self.deferred_requeue_count();
-        limit.saturating_sub(self.index.unsettled_count().saturating_sub(returned))
+        let offline = self
+            .controls
+            .as_ref()
+            .map_or(0, |controls| controls.offline_assignment_count);
+        let held = self
+            .index
+            .unsettled_count()
+            .saturating_sub(returned + offline);
+        limit.saturating_sub(held)
     }
 
     /// Returns the control that keeps ready messages waiting. The rate is not the reason if the

@@ -80,6 +80,12 @@ impl Shard {
         let Some(filter) = queue.role.shared_subscription_filter().cloned() else {
             return;
         };
+        if queue.settings.unacked_max.is_some()
+            && let Some(group) = self.sessions.groups.get(&filter)
+        {
+            self.queues
+                .count_offline_assignments(QueueRef { id, slot }, group);
+        }
         while !self.queues.over_limit.is_suspended(id) {
             let has_more = self.assign_batch_to_members(cx, id, slot, &filter);
             if !has_more {
@@ -445,6 +451,31 @@ impl Sessions {
 }
 
 impl Queues {
+    /// Excludes the entries of offline members from `max-unacked`. They would otherwise stop the
+    /// other members until those sessions end.
+    #[inline(never)]
+    fn count_offline_assignments(&mut self, group_ref: QueueRef, group: &SharedSubscriptionGroup) {
+        let count = if group.are_all_members_connected() {
+            0
+        } else {
+            // A session with assigned entries is never dormant.
+            group
+                .members()
+                .filter_map(|id| self.by_id.get_non_dormant(self.by_id.slot_of(&id)?, id))
+                .filter_map(|queue| queue.role.session())
+                .filter(|session| session.connection.is_none())
+                .flat_map(|session| session.shared_assignments.values())
+                .filter(|assignment| assignment.group == group_ref.id)
+                .count()
+        };
+        if let Some(queue) = self.by_id.get_by_ref_mut(group_ref)
+            && queue.set_offline_assignment_count(count as u64)
+        {
+            // The consumers of other protocols have already had their turn.
+            self.schedule_queue_at_slot(group_ref.id, group_ref.slot);
+        }
+    }
+
     /// Adds a reference to an entry's message, in the journal or in temporary disk space.
     #[inline]
     fn retain_stored_message(&self, cx: &mut Context<'_>, item: &QueueItem) {

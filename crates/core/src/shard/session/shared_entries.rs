@@ -83,6 +83,8 @@ impl Queues {
             let Some(group) = self.by_id.get_mut(&assignment.group) else {
                 continue;
             };
+            // The member may be offline. The next dispatch counts these entries again.
+            group.set_offline_assignment_count(0);
             if !entry.was_sent {
                 group.index.requeue_unsent(assignment.group_sequence);
             } else if group.requeue(assignment.group_sequence) {
