@@ -25,6 +25,16 @@ def limit(broker, definition, **fields):
     return broker.api().request("PUT", "policies/%2F/limit", {"pattern": "", "definition": definition} | fields)
 
 
+def mqtt(broker, name, **options):
+    return rawmqtt.Client.connect(*broker.address("mqtt"), name, user="guest", password="guest", **options)
+
+
+def member_of_group(broker, name, **options):
+    client = mqtt(broker, name, **options)
+    client.subscribe(("$share/g/t", 1))
+    return client
+
+
 def test_a_pause_survives_a_crash_and_stops_clients_but_not_operators(broker, amqp):  # noqa: F811
     conn = amqp(broker)
     declare(conn, 1, "q", arguments={"x-message-ttl": 3_600_000, "x-max-length": 9})
@@ -67,9 +77,7 @@ def test_a_pause_stops_a_publisher_whose_route_is_cached_from_reaching_the_consu
 
 def test_a_shared_subscription_obeys_the_controls(broker):
     limit(broker, {"max-unacked": 1})
-    member, sender = (rawmqtt.Client.connect(*broker.address("mqtt"), name, user="guest", password="guest")
-                      for name in ("member", "sender"))
-    member.subscribe(("$share/g/t", 1))
+    member, sender = member_of_group(broker, "member"), mqtt(broker, "sender")
     [name] = [queue["name"] for queue in broker.api("GET", "queues")]
 
     def state():
@@ -88,6 +96,40 @@ def test_a_shared_subscription_obeys_the_controls(broker):
     until(lambda: state()[1] == 2)
     limit(broker, {"delivery-rate": "100/s"})
     assert member.payloads(4) == [b"1", b"2", b"3", b"4"]
+
+
+def test_a_paused_shared_subscription_outlives_its_last_member(broker):
+    member, sender = member_of_group(broker, "member"), mqtt(broker, "sender")
+    queue = path("queues", "/", "mqtt.share/g/t")
+    broker.api("PUT", f"{queue}/pause")
+    sender.publish("t", b"kept", 1)
+    member.disconnect()
+    # The CONNACK of a clean session shows that the previous session has ended.
+    member = mqtt(broker, "member")
+    assert broker.api("GET", queue)["state"] == "paused"
+    broker.api("PUT", f"{queue}/resume")
+    member.subscribe(("$share/other/t", 1))
+    assert member_of_group(broker, "member").payloads(1) == [b"kept"]
+
+
+def test_an_offline_member_does_not_use_up_max_unacked(broker):
+    limit(broker, {"max-unacked": 1})
+    absent = member_of_group(broker, "absent", clean=False)
+    mqtt(broker, "sender").publish_all([("t", b"%d" % number) for number in range(3)])
+    assert absent.message().payload == b"0"
+    other = member_of_group(broker, "other")
+    absent.abort()
+    assert other.message().payload == b"1"
+    assert [queue["messages_ready"] for queue in broker.api("GET", "queues")] == [1]
+    assert mqtt(broker, "absent", clean=False).message().payload == b"0"
+
+
+def test_a_control_does_not_change_the_policy_of_a_stream(broker, amqp):  # noqa: F811
+    declare(amqp(broker), 1, "stream", arguments={"x-queue-type": "stream"})
+    limit(broker, {"max-length-bytes": 1 << 30, "max-unacked": 1})
+    broker.api("PUT", "policies/%2F/rate", {"pattern": "", "priority": 1, "definition": {"delivery-rate": "1/s"}})
+    stream = broker.api("GET", "queues/%2F/stream")
+    assert (stream.get("policy"), stream.get("max_unacked")) == ("limit", None)
 
 
 def test_a_shovel_that_deletes_itself_waits_for_a_paused_source(broker, amqp):  # noqa: F811
