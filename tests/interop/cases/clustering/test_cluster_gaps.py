@@ -162,22 +162,6 @@ def test_a_move_waits_for_a_silent_entry_node(scene):
     assert ready(conn, scene.name) == 1
 
 
-def test_a_node_that_misses_a_forced_move_closes_its_abandoned_clients_when_it_returns():
-    with Cluster(3, ["cluster_node_timeout_ms=3000", "cluster_leader_wait_seconds=300"]) as cluster:
-        scene = Scene(cluster)
-        with scene.cleanup:
-            watcher = scene.mqtt(scene.third)
-            watcher.subscribe((scene.name, 1))
-            scene.mqtt(scene.entry, will=(scene.name, b"abandoned", 1, False)).ping()
-            conn = scene.amqp(scene.entry)
-            scene.entry.pause()
-            scene.move(scene.third, force=True)
-            watcher.sock.settimeout(WAIT)
-            assert watcher.payloads(1) == [b"abandoned"]
-            scene.entry.resume()
-            conn.expect_connection_close(320, timeout=WAIT)
-
-
 def test_a_revival_during_the_grace_period_cancels_a_drain(scene):
     conn = scene.amqp(scene.entry)
     with ThreadPoolExecutor() as pool:

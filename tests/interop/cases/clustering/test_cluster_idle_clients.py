@@ -198,3 +198,22 @@ def test_a_cancelled_move_restores_the_idle_clients(scene, readers, tmp_path):
     with pytest.raises(Refused) as refusal:
         until(lambda: scene.leader.api("POST", "cluster/transfers", request)["moved"])
     assert "that node is unreachable" in refusal.value.reason
+
+
+def test_a_node_that_misses_a_forced_move_closes_its_abandoned_clients_when_it_returns(scene, tmp_path):
+    watcher = scene.mqtt(scene.third)
+    watcher.subscribe((scene.name, 1))
+    scene.mqtt(scene.entry, will=(scene.name, b"abandoned", 1, False)).ping()
+    conn = scene.amqp(scene.entry)
+    hold = tmp_path / "detachment"
+    hold.touch()
+    with ThreadPoolExecutor() as pool:
+        moving = pool.submit(scene.move, scene.third, force=True)
+        until(lambda: DELAYED in scene.leader.log)
+        scene.entry.pause()
+        hold.unlink()
+        moving.result()
+    watcher.sock.settimeout(WAIT)
+    assert watcher.payloads(1) == [b"abandoned"]
+    scene.entry.resume()
+    conn.expect_connection_close(320, timeout=WAIT)

@@ -237,7 +237,8 @@ impl Move {
     }
 
     /// Repeats [`Move::offer`] with other voters until one accepts and reaches the entry nodes.
-    /// Otherwise, it returns the last voter's answer.
+    /// Otherwise, it returns the last voter's answer. A forced move keeps the first acceptance,
+    /// because a later refusal would lose its messages.
     async fn find_successor(
         &mut self,
         cluster: &Cluster,
@@ -247,7 +248,8 @@ impl Move {
         loop {
             let answer = self.offer(cluster, bytes).await?;
             if answer.is_ok()
-                && !entry_nodes::is_cut_off(cluster, &self.shard, group, self.plan.to).await
+                && (!entry_nodes::is_cut_off(cluster, &self.shard, group, self.plan.to).await
+                    || self.is_forced())
             {
                 return Some(answer);
             }
