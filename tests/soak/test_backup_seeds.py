@@ -19,7 +19,7 @@ def test_each_restore_has_what_a_healthy_status_covered_or_says_why_not(seed):
 
 @pytest.mark.parametrize("bug, sequence, symptom", [
     ("newest_wins", "returning_server", "silent loss"),
-    ("ignores_damage", "truncated_block", "a healthy backup cannot be restored"),
+    ("ignores_damage", "truncated_only_copy", "a healthy backup cannot be restored"),
     ("ignores_gaps", "missing_log", "a healthy backup cannot be restored"),
 ])
 def test_a_planted_bug_is_found(monkeypatch, bug, sequence, symptom):

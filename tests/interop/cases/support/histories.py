@@ -33,6 +33,7 @@ DAY = 86_400
 KNOWN_FAULTS = {
     "returning_server": "start_empty save kill promote save come_back:0 check_health stop:0 lose_volume:1 trial",
     "truncated_block": "start_empty save lose_volume restore save truncate_block:1 save trial",
+    "truncated_only_copy": "start_empty save truncate_block:0 save trial",
     "missing_log": "start_empty save save save save save save delete_log save trial",
     "emptied_store": "start_empty save empty_store check_health trial",
 }
