@@ -148,7 +148,7 @@ fn backlog_step(clients: &mut Clients, kind: u8, count: u16) -> Vec<String> {
                     u8::from(kind != 5),
                     "t",
                     &body,
-                    kind % 3 == 0,
+                    kind.is_multiple_of(3),
                     expiry,
                 ));
             }
