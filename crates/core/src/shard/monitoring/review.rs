@@ -25,7 +25,7 @@ pub struct BlockedBacklog {
     pub bytes: u64,
 }
 
-/// The progress and the result of one pass over a shard's tracked backlogs.
+/// The progress and the result of one review of a shard's tracked backlogs.
 #[derive(Debug, Default)]
 pub struct BacklogReview {
     next: BacklogId,
