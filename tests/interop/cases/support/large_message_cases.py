@@ -32,7 +32,11 @@ def is_readable(conn):
 
 
 @pytest.mark.parametrize("delivery_mode", [1, 2])
-def test_the_queues_of_a_fan_out_share_one_body(node, until, delivery_mode):
+def test_the_queues_of_a_fan_out_share_one_body(node, until, monkeypatch, delivery_mode):
+    # With several arenas, the peak also includes freed copies, whose number depends on which threads ran.
+    monkeypatch.setenv("MALLOC_ARENA_MAX", "1")
+    node.kill9()
+    node.start()
     node.watermarks(memory_high_watermark="10 GiB")
     publisher, before = node.amqp(*QUEUES, confirms=True), memory(node)
     for queue in QUEUES:
@@ -49,7 +53,7 @@ def test_the_queues_of_a_fan_out_share_one_body(node, until, delivery_mode):
             assert delivery.body == body
             conn.send(1, "basic.ack", delivery_tag=delivery.delivery_tag)
     print(f"stuck consumers: {stuck // MIB} MiB, peak {memory(node, 'VmHWM') // MIB} MiB")
-    assert memory(node, "VmHWM") - before < 4 * SIZE + 64 * MIB
+    assert memory(node, "VmHWM") - before < 4 * SIZE + 16 * MIB
 
 
 def test_different_large_messages_are_read_within_the_watermark(node, until):
