@@ -89,7 +89,7 @@ impl Monitor {
             let has_blocks = shard.as_ref().is_some_and(|shard| shard.has_blocks());
             let shrink_result = file.shrink(is_disk_low || has_blocks);
             if let Some(shard) = shard {
-                shard.set_database_bytes(file.bytes());
+                shard.set_database_bytes(file.disk_bytes());
             }
             let outcome = match file.damage() {
                 Some(damage) if ingest.node.cluster.is_some() => {

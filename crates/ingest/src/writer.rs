@@ -184,7 +184,7 @@ impl Writer {
             ..sink_cursor
         };
         sink.append(&backlog.collection, &[], sink_cursor, rewound)?;
-        target.warn("the collection is newer than the journal; its documents are kept");
+        target.warn("the collection is newer than the journal; its documents are kept only within the restored limits");
         Ok(rewound)
     }
 
@@ -210,6 +210,12 @@ impl Writer {
         // Trim before settling, so that a query that waits for these entries sees the retention
         // applied.
         self.trim(target)?;
+        // Near a limit, the file's growth must count before these entries stop counting.
+        if target.shard.needs_backlog_review()
+            && let Some(file) = ingest.file(&target.shard.name)
+        {
+            target.shard.set_database_bytes(file.disk_bytes());
+        }
         target.if_clustered(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
         ingest.with_journal(|| {
             target

@@ -91,6 +91,15 @@ impl CollectionFile {
         self.0.as_sqlite().map_or(0, Sqlite::bytes)
     }
 
+    /// The size of the file together with its write-ahead log.
+    pub fn disk_bytes(&self) -> u64 {
+        let wal = self
+            .0
+            .as_sqlite()
+            .and_then(|sqlite| fs::metadata(file::with_suffix(&sqlite.path, "-wal")).ok());
+        self.bytes() + wal.map_or(0, |metadata| metadata.len())
+    }
+
     /// Releases some unused space, and returns whether more can be released at once. This also
     /// detects a deleted file.
     pub fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {

@@ -57,7 +57,8 @@ impl ShardDriver {
         self.state.lock().shard.set_database_bytes(bytes);
     }
 
-    pub(crate) fn needs_backlog_review(&self) -> bool {
+    /// Whether the virtual host has a quota, or is near a limit of memory or disk space.
+    pub fn needs_backlog_review(&self) -> bool {
         self.blocks.needs_review.load(Ordering::Acquire)
     }
 
