@@ -47,6 +47,8 @@ pub(crate) struct Channel {
     /// The queue that a shovel or federation link has last consumed from. When such a channel
     /// closes, its unacknowledged messages do not count as failed deliveries.
     pub(crate) link_source: Option<LinkSource>,
+    /// How many more publishes of the connection may pass a block because of the last `basic.get`.
+    pub(crate) exempt_publish_count: u8,
     /// The channel has had a stream consumer.
     pub(crate) reads_streams: bool,
     /// The last declared queue, to which an empty queue name refers.

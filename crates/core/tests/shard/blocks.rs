@@ -224,3 +224,48 @@ fn the_quota_counts_what_stays_and_applies_between_reviews() {
     assert!(world.shard.has_blocks());
     assert_eq!(world.drain("a").len(), 2);
 }
+
+/// Returns how many times its size the next publish is charged.
+fn charge_factor(world: &mut World, queue: &str) -> u64 {
+    world.shard.take_growth_bytes();
+    feed(world, queue, 1);
+    world.shard.take_growth_bytes() / (64 << 10)
+}
+
+#[test]
+fn publishes_that_pass_a_block_are_throttled_more_as_the_backlog_grows() {
+    let mut world = world_with(&["flood", "other"], LOW_DISK);
+    feed(&mut world, "flood", 20);
+    for factor in [1, 2, 4] {
+        assert_eq!(charge_factor(&mut world, "flood"), factor);
+        feed(&mut world, "flood", 31);
+    }
+    assert_eq!(charge_factor(&mut world, "other"), 0);
+    take(&mut world, "flood", 96);
+    assert_eq!(charge_factor(&mut world, "flood"), 1);
+}
+
+#[test]
+fn only_growth_after_a_quota_was_lowered_reduces_the_rate() {
+    let mut world = world_with(&["flood"], Pressure::default());
+    feed(&mut world, "flood", 100);
+    world.shard.set_quota(Some(1));
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "flood"), 1);
+    feed(&mut world, "flood", 70);
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "flood"), 4);
+}
+
+#[test]
+fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
+    let mut world = world_with(&["q"], LOW_DISK);
+    feed(&mut world, "q", 2);
+    let connection = key(1, 1).connection;
+    assert!(!world.shard.try_pass_block(connection));
+    for _ in 0..2 {
+        take(&mut world, "q", 1);
+        let passed = (0..1000).filter(|_| world.shard.try_pass_block(connection));
+        assert_eq!(passed.count(), 100);
+    }
+}

@@ -166,7 +166,7 @@ impl<'a> LazyBatch<'a> {
         let connection = self.connection.id;
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection, pending)?;
-        (!batch.shard().receives_messages(connection)).then_some(block.reason)
+        (!batch.try_pass_block(connection)).then_some(block.reason)
     }
 
     /// Blocks the connection if this permitted publish must wait, and returns whether it must.

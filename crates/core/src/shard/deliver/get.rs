@@ -17,6 +17,7 @@ use crate::memory::SlotIndex;
 use crate::queue::{MessageGroupKey, MessageLoadState};
 use crate::shard::clients::method_ids::NO_METHOD;
 use crate::shard::monitoring::DeliveryRecipient;
+use crate::shard::publish::blocked::EXEMPT_PUBLISHES_PER_GET;
 use crate::shard::queues::QueueRef;
 use crate::shard::{Clients, Queues, Shard};
 use crate::statistics::DeliveryCounters;
@@ -87,6 +88,9 @@ impl Shard {
         id: QueueId,
         no_ack: bool,
     ) {
+        if !no_ack && self.clients.is_channel_suspended(key) {
+            return self.clients.send_get_empty(cx, &mut self.queues, key, id);
+        }
         match self.prepare_basic_get(cx, key, id) {
             GetStatus::Empty => self.clients.send_get_empty(cx, &mut self.queues, key, id),
             GetStatus::MustWait => {
@@ -425,6 +429,7 @@ impl Clients {
         }
         if let Some(channel) = self.channels.get_mut(&key) {
             count(&mut channel.delivery_counters);
+            channel.exempt_publish_count = EXEMPT_PUBLISHES_PER_GET;
         }
     }
 }

@@ -21,6 +21,10 @@ use crate::queue::QueueTable;
 pub type BlockReason = Arc<str>;
 
 const REASON_BYTES_MAX: usize = 255;
+/// A connection that also consumes passes a block. Its rate is halved each time that the blocked
+/// backlog or virtual host has grown by this much, at most `RATE_HALVINGS_MAX` times.
+const BYTES_PER_RATE_HALVING: u64 = 2 << 20;
+const RATE_HALVINGS_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
@@ -151,6 +155,7 @@ impl Blocks {
             None => 1,
         };
         let mut growing_count = 0;
+        let mut excess_bytes = 0;
         for id in targets {
             let measurement = Measurement::of(queues, id);
             let id = BacklogId::Queue(id);
@@ -162,9 +167,10 @@ impl Blocks {
                 );
             }
             growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing_count));
+            excess_bytes = excess_bytes.max(self.excess_bytes(id));
         }
         if growing_count > 0 || is_over_quota {
-            bytes + growing_count * ENTRY_BYTES
+            charged_bytes(bytes + growing_count * ENTRY_BYTES, excess_bytes)
         } else {
             0
         }
@@ -184,10 +190,20 @@ impl Blocks {
         }
         let is_growing = self.track(queues, BacklogId::Retained, measurement, bytes, 1);
         if is_growing || self.quota_block().is_some() {
-            bytes
+            charged_bytes(bytes, self.excess_bytes(BacklogId::Retained))
         } else {
             0
         }
+    }
+
+    /// Returns how much the backlog, or the virtual host, has grown since it was blocked.
+    fn excess_bytes(&self, id: BacklogId) -> u64 {
+        let of_backlog = self.block_of(id).and_then(|block| {
+            let cause = self.tracked.get(&block.cause)?;
+            cause.growth.bytes(block.resource).checked_sub(block.bytes)
+        });
+        let of_quota = self.quota.as_ref().map(|(quota, _)| quota.excess_bytes());
+        of_backlog.max(of_quota).unwrap_or_default()
     }
 
     /// Observes a dead letter or a due message on its way from `source` to `target`. Such a message
@@ -264,4 +280,9 @@ impl Blocks {
         self.end_block(id);
         self.tracked.remove(&id);
     }
+}
+
+/// Returns the bytes for which the publisher of `bytes` is throttled.
+fn charged_bytes(bytes: u64, excess_bytes: u64) -> u64 {
+    bytes << (excess_bytes / BYTES_PER_RATE_HALVING).min(RATE_HALVINGS_MAX)
 }

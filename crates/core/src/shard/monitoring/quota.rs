@@ -17,6 +17,8 @@ pub(super) struct Quota {
     pub(super) bytes_max: u64,
     pub(super) used_bytes: u64,
     pub(super) is_reached: bool,
+    /// The smallest result of a scan since the limit was reached.
+    used_bytes_min: u64,
     /// The size with which `used_bytes` includes each backlog that got a message since the scan.
     counted_bytes: Map<BacklogId, u64>,
 }
@@ -27,12 +29,18 @@ impl Quota {
             bytes_max,
             used_bytes,
             is_reached: used_bytes >= bytes_max,
+            used_bytes_min: u64::MAX,
             counted_bytes: Map::default(),
         }
     }
 
     pub(super) fn is_near(&self) -> bool {
         self.is_reached || self.bytes_max.saturating_sub(self.used_bytes) < NEAR_BYTES
+    }
+
+    /// Returns the growth since publishers were blocked.
+    pub(super) fn excess_bytes(&self) -> u64 {
+        self.used_bytes.saturating_sub(self.used_bytes_min)
     }
 
     /// Counts a backlog's current size, and `added_bytes` that it is about to receive.
@@ -59,6 +67,11 @@ impl Quota {
         };
         self.is_reached = used_bytes >= self.bytes_max - margin;
         self.used_bytes = used_bytes;
+        self.used_bytes_min = if self.is_reached {
+            self.used_bytes_min.min(used_bytes)
+        } else {
+            u64::MAX
+        };
         self.counted_bytes = Map::default();
     }
 }

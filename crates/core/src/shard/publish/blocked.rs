@@ -12,6 +12,10 @@ use crate::mqtt::TopicPublish;
 use crate::shard::{BlockReason, Shard};
 use crate::topology::{RoutingKeys, Targets};
 
+/// A worker that polls with `basic.get` may hold no delivery when it publishes its results, so this
+/// many publishes after each request pass a block.
+pub(crate) const EXEMPT_PUBLISHES_PER_GET: u8 = 100;
+
 /// A publish that has not been executed. Its body is ignored, and may be missing.
 #[derive(Clone, Copy, Debug)]
 pub enum PendingPublish<'a> {
@@ -98,10 +102,10 @@ impl Shard {
         self.monitoring.quota_block().is_some()
     }
 
-    /// Whether the connection receives messages. Blocking it could keep a backlog from shrinking,
-    /// because its acknowledgements would wait behind its publish.
+    /// Returns whether a publish may pass a block because its connection receives messages.
+    /// Blocking it could keep a backlog from shrinking, because its acknowledgements would wait.
     #[doc(hidden)]
-    pub fn receives_messages(&self, connection: ConnectionId) -> bool {
+    pub fn try_pass_block(&mut self, connection: ConnectionId) -> bool {
         if let Some(client) = self.streams.clients.get(&connection) {
             return !client.subscriptions.is_empty();
         }
@@ -116,7 +120,10 @@ impl Shard {
                 connection,
                 channel,
             };
-            self.clients.channels.get(&key).is_some_and(is_consuming)
+            self.clients
+                .channels
+                .get_mut(&key)
+                .is_some_and(try_exempt_publish)
         })
     }
 
@@ -169,10 +176,11 @@ impl Shard {
     }
 }
 
-/// A channel that has used `basic.get` counts between its requests too.
-fn is_consuming(channel: &Channel) -> bool {
-    let counters = &channel.delivery_counters;
-    !channel.consumers.is_empty()
-        || channel.deliveries.len() > 0
-        || counters.get + counters.get_no_ack + counters.get_empty > 0
+fn try_exempt_publish(channel: &mut Channel) -> bool {
+    if !channel.consumers.is_empty() || channel.deliveries.len() > 0 {
+        return true;
+    }
+    let is_exempt = channel.exempt_publish_count > 0;
+    channel.exempt_publish_count = channel.exempt_publish_count.saturating_sub(1);
+    is_exempt
 }

@@ -114,6 +114,11 @@ impl Batch<'_> {
         self.state.shard.find_publish_block(connection, pending)
     }
 
+    /// Returns whether a publish may pass a block because its connection receives messages.
+    pub fn try_pass_block(&mut self, connection: ConnectionId) -> bool {
+        self.state.shard.try_pass_block(connection)
+    }
+
     /// As [`Batch::publish`], on a link of AMQP 1.0.
     pub fn publish_amqp1(
         &mut self,
