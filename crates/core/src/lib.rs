@@ -131,12 +131,12 @@ pub use self::{
     policy::{Inclusion, check_policy_level},
     queue::{Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
     shard::{
-        ActionStep, DryRunTotals, ExcessiveUnacked, FullTargets, Handoff, HandoffCopy,
-        HandoffDecoder, HandoffExport, HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode,
-        ObjectLimit, ObjectLimits, OldestEntriesView, PauseError, PublishInterceptors, QueueUser,
-        ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry, ReplayedMessage,
-        ResumedSessionClient, RetainedLevel, ShardRules, TemporaryQueue, TransferOutcome,
-        TransferSource, TransferTarget, TransientIdentity, batch_split_fact, is_resume_fact,
+        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffCopy, HandoffDecoder, HandoffExport,
+        HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits,
+        OldestEntriesView, PauseError, PublishInterceptors, QueueUser, ReceiveLimits, ReplayError,
+        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
+        ShardRules, TemporaryQueue, TransferOutcome, TransferSource, TransferTarget,
+        TransientIdentity, UnackedLimits, UnackedUsage, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -6,8 +6,8 @@
 
 use std::cmp::Reverse;
 
-use menzil_core::{ConsumerProgress, ConsumerView, DeliveryControl, QueueView};
-use menzil_model::{Map, Name, Set};
+use menzil_core::{ConsumerProgress, ConsumerView, DeliveryControl, QueueView, Shard};
+use menzil_model::{ConnectionId, Map, Name, Set};
 use menzil_node::monitoring::views;
 
 use super::Host;
@@ -62,6 +62,12 @@ pub(super) fn examine(
                 seconds,
             });
         }
+    }
+
+    for (connection, count) in host.shard.inspect(Shard::suspended_connections) {
+        report.add_lazily(Kind::SuspendedConsumer, host.audience(), || {
+            describe_suspended_connection(host, connection, count)
+        });
     }
 
     // Each finding describes the consumer that has been stuck longest, and counts the others.
@@ -147,12 +153,29 @@ fn describe_suspended(
         .shard
         .inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
     let fix = format!(
-        "Make the application acknowledge its messages, and give it a prefetch limit. {}",
+        "Make the application acknowledge its messages, and give it a low prefetch limit. {}",
         closing_advice(consumer, &view, &connection.name())
     );
     Some(Finding {
         connection: Some(connection.name()),
         ..Finding::for_queue(Kind::SuspendedConsumer, &consumer.queue, text, fix)
+    })
+}
+
+/// Describes an MQTT client, or a client of `basic.get`, that gets nothing because memory is short.
+fn describe_suspended_connection(host: &Host<'_>, id: ConnectionId, count: u64) -> Option<Finding> {
+    let connection = views::connection(host.node, id)?;
+    let client = connection.client_name();
+    let text = format!(
+        "Connection {} holds {}. Memory is near its watermark, so it gets no more until it \
+         acknowledges them.",
+        quoted(client.unwrap_or_else(|| connection.handle.peer.to_string())),
+        format_count(count, "unacknowledged message"),
+    );
+    let fix = "Make the application acknowledge its messages.".to_owned();
+    Some(Finding {
+        connection: Some(connection.name()),
+        ..Finding::new(Kind::SuspendedConsumer, &connection.name(), text, fix)
     })
 }
 

@@ -23,9 +23,8 @@ pub(crate) struct Consumer {
     pub(crate) priority: i64,
     /// The maximum number of unacknowledged deliveries; 0 means unlimited.
     pub(crate) prefetch: u64,
-    /// Whether the consumer gets nothing, because it holds many deliveries while memory is short.
-    /// This applies only without a prefetch limit.
-    pub(crate) is_suspended: bool,
+    /// The limit in effect. It is below the prefetch limit only while memory is short.
+    pub(crate) unsettled_max: u64,
     /// The number of unacknowledged deliveries.
     pub(crate) unsettled: u64,
     /// The connection's round-robin counter when this consumer was last served; 0 if never.
@@ -39,17 +38,38 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    /// Whether the consumer's own prefetch limit allows another delivery.
-    pub(crate) fn has_prefetch_capacity(&self) -> bool {
-        self.unsettled < self.prefetch || (self.prefetch == 0 && !self.is_suspended)
+    /// Returns `unsettled_max` for a prefetch limit and the deliveries that the memory allows.
+    pub(crate) fn unsettled_limit(prefetch: u64, allowance: u64) -> u64 {
+        match prefetch {
+            0 => allowance,
+            limit => limit.min(allowance),
+        }
     }
 
-    /// How many more deliveries the consumer's own prefetch limit allows.
+    /// Whether the consumer's own limit allows another delivery.
+    pub(crate) fn has_prefetch_capacity(&self) -> bool {
+        self.unsettled < self.unsettled_max
+    }
+
+    /// How many more deliveries the consumer's own limit allows.
     pub(crate) fn remaining_prefetch(&self) -> u64 {
-        match self.prefetch {
-            0 => u64::MAX,
-            limit => limit.saturating_sub(self.unsettled),
+        self.unsettled_max.saturating_sub(self.unsettled)
+    }
+
+    pub(crate) fn raise_prefetch(&mut self, prefetch: u64) {
+        if !self.is_limited_by_memory() {
+            self.unsettled_max = Self::unsettled_limit(prefetch, u64::MAX);
         }
+        self.prefetch = prefetch;
+    }
+
+    /// Whether the consumer gets nothing, because it holds many deliveries while memory is short.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_limited_by_memory() && !self.has_prefetch_capacity()
+    }
+
+    fn is_limited_by_memory(&self) -> bool {
+        self.unsettled_max < Self::unsettled_limit(self.prefetch, u64::MAX)
     }
 
     /// Records a delivery that awaits acknowledgement. Returns true if the shard must register the

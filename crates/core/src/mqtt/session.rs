@@ -73,6 +73,8 @@ pub(crate) struct SessionConnection {
     pub(crate) slot: SlotIndex,
     /// The most QoS 1 and 2 messages that the client may have in flight.
     pub(crate) receive_max: u16,
+    /// The limit in effect. It is below `receive_max` only while memory is short.
+    pub(crate) in_flight_max: u16,
     /// Delivery pauses once this many bytes are in flight.
     pub(crate) bytes_max: u32,
     /// Whether the client resends a refused publish, as clients before MQTT 5.0 do.
@@ -253,7 +255,7 @@ impl Session {
     /// Whether the client has reached its limit of in-flight messages or bytes.
     #[inline]
     pub(crate) fn is_in_flight_limit_reached(&self, connection: &SessionConnection) -> bool {
-        self.in_flight.len() >= usize::from(connection.receive_max)
+        self.in_flight.len() >= usize::from(connection.in_flight_max)
             || self.in_flight.total_bytes() >= u64::from(connection.bytes_max)
     }
 

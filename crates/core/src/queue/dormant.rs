@@ -121,7 +121,11 @@ impl DormantSession {
         });
 
         let client = match queue.role.session()?.connection {
-            Some(connection) => Client::Connected(connection),
+            // Nothing would raise a lowered limit while the session is dormant.
+            Some(connection) => Client::Connected(SessionConnection {
+                in_flight_max: connection.receive_max,
+                ..connection
+            }),
             None => Client::Offline {
                 next_sequence: queue.next_sequence,
                 entries: DormantEntries::take_from(queue),
@@ -318,6 +322,7 @@ mod tests {
                 connection: ConnectionId(5),
                 slot: SlotIndex::from_position(2),
                 receive_max: 20,
+                in_flight_max: 20,
                 bytes_max: 1000,
                 repeats_refused: true,
             }),

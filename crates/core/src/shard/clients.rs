@@ -33,6 +33,8 @@ pub(crate) struct Clients {
     pub(crate) last_channel: Option<(ChannelKey, SlotIndex)>,
     pub(crate) consumers: SlotMap<ConsumerId, Consumer>,
     pub(crate) next_consumer: u64,
+    /// `UnackedLimits::holder_max`, while unacknowledged deliveries are limited to save memory.
+    pub(crate) unacked_holder_max: Option<u64>,
     /// The channels that consume direct replies, by reply-to name.
     pub(crate) reply_consumers: Map<Name, ChannelKey>,
     /// Channels that are blocked until a `basic.get` or a replay of retained messages completes.
@@ -61,6 +63,7 @@ impl Clients {
             last_channel: None,
             consumers: SlotMap::default(),
             next_consumer: 1,
+            unacked_holder_max: None,
             reply_consumers: Map::default(),
             blocked_channels: Vec::new(),
             credit_reservations: Map::default(),

@@ -19,7 +19,8 @@ pub(crate) mod requeue;
 mod run;
 pub(crate) mod settle;
 mod target;
-pub(crate) mod unacked_memory;
+pub(crate) mod unacked_limits;
+mod unacked_memory;
 
 use std::sync::Arc;
 

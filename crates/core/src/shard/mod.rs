@@ -77,7 +77,7 @@ pub use declare::definitions::{Definition, Definitions};
 pub use declare::effective_settings::{Effective, Setting, SettingOrigin, SettingValue};
 pub use declare::export::Outline;
 pub use deliver::pause::PauseError;
-pub use deliver::unacked_memory::ExcessiveUnacked;
+pub use deliver::unacked_limits::{UnackedLimits, UnackedUsage};
 pub use exchange_store::delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};

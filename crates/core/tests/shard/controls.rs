@@ -1,14 +1,14 @@
-//! Pauses, `delivery-rate`, `max-unacked`, and the suspension of consumers. The model test combines
-//! the first three with the other features of queues.
+//! Pauses, `delivery-rate` and `max-unacked`. The model test combines them with the other features
+//! of queues.
 
 use menzil_core::{
     Command, Consume, DeliveryControl, QueueDeclare, Refusal, Request, ShardSettings,
 };
-use menzil_model::{DeliveryTag, Table, Value};
+use menzil_model::{Table, Value};
 
-use crate::support::{Seen, World, arguments, key, name, seen};
+use crate::support::{Seen, World, arguments, key, name};
 
-fn deliveries(seen: &[Seen]) -> usize {
+pub(crate) fn deliveries(seen: &[Seen]) -> usize {
     seen.iter()
         .filter(|one| matches!(one, Seen::Delivered { .. }))
         .count()
@@ -18,7 +18,7 @@ fn rate(text: &str) -> Table {
     arguments(&[("x-delivery-rate", Value::LongString(text.as_bytes()))])
 }
 
-fn backlog(arguments: Table, count: usize) -> World {
+pub(crate) fn backlog(arguments: Table, count: usize) -> World {
     let mut world = World::with(ShardSettings {
         credit_bytes: 1 << 30,
         ..ShardSettings::default()
@@ -118,53 +118,4 @@ fn a_paused_auto_delete_queue_outlives_its_last_consumer() {
     world.execute(Command::ChannelClosed(key(1, 2)));
     world.set_paused("q", false);
     assert_eq!(world.drain("q"), ["kept"]);
-}
-
-fn suspend(world: &mut World, budget: Option<u64>) -> usize {
-    let mut effects = Vec::new();
-    world
-        .shard
-        .suspend_consumers(world.now, budget, &mut world.log, &mut effects);
-    world.shard.finish(&mut world.log);
-    deliveries(&seen(&world.answered(effects)))
-}
-
-#[test]
-fn a_consumer_is_suspended_unless_it_has_acknowledged_a_similar_batch() {
-    const BUDGET: Option<u64> = Some(65_535);
-    let mut world = backlog(Table::empty(), 10_000);
-    assert_eq!(deliveries(&world.consume(key(1, 1), "q", "a")), 10_000);
-    suspend(&mut world, BUDGET);
-    assert_eq!(deliveries(&world.publish("", "q", "")), 1);
-    suspend(&mut world, BUDGET);
-    world.fill("", "q", &vec![String::new(); 10_001]);
-    assert_eq!(world.shard.view_queue(b"q").unwrap().ready, 10_001);
-
-    world.request(
-        key(1, 1),
-        Request::Ack {
-            delivery_tag: DeliveryTag(0),
-            multiple: true,
-        },
-    );
-    assert_eq!(suspend(&mut world, BUDGET), 10_001);
-    suspend(&mut world, BUDGET);
-    assert_eq!(deliveries(&world.publish("", "q", "")), 1);
-
-    // Earlier acknowledgements do not allow more than the whole budget.
-    suspend(&mut world, Some(10_000));
-    assert_eq!(deliveries(&world.publish("", "q", "")), 0);
-    assert_eq!(suspend(&mut world, None), 1);
-}
-
-#[test]
-fn consumers_that_exceed_the_budget_only_together_are_suspended() {
-    let mut world = backlog(Table::empty(), 400);
-    world.set_paused("q", true);
-    world.consume(key(1, 1), "q", "a");
-    world.consume(key(1, 1), "q", "b");
-    world.set_paused("q", false);
-    suspend(&mut world, Some(300));
-    assert_eq!(deliveries(&world.publish("", "q", "")), 0);
-    assert_eq!(suspend(&mut world, Some(400)), 1);
 }

@@ -51,4 +51,5 @@ mod sessions;
 mod shared;
 mod stores;
 mod support;
+mod unacked_memory;
 mod waiting_letters;

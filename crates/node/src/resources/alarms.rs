@@ -106,8 +106,8 @@ pub struct Alarms {
     pub(crate) raised: AtomicU8,
     pub(crate) is_near_limit: AtomicBool,
     pub(crate) is_memory_near_limit: AtomicBool,
-    /// Whether consumers that hold many unacknowledged deliveries get no more.
-    pub(crate) suspends_consumers: AtomicBool,
+    /// The unacknowledged deliveries that all clients may hold together; 0 means unlimited.
+    pub(crate) unacked_max: AtomicU64,
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
@@ -132,7 +132,7 @@ impl Alarms {
             raised: AtomicU8::new(0),
             is_near_limit: AtomicBool::new(false),
             is_memory_near_limit: AtomicBool::new(false),
-            suspends_consumers: AtomicBool::new(false),
+            unacked_max: AtomicU64::new(0),
             has_throttled: AtomicBool::new(false),
             held_bytes: AtomicU64::new(0),
             watermarks: Mutex::new(Watermarks::new(settings)),

@@ -146,6 +146,7 @@ impl Shard {
             None
         };
 
+        let allowance = self.clients.initial_allowance(key, consume.no_ack);
         let consumer = Consumer {
             channel: key,
             channel_slot,
@@ -156,7 +157,7 @@ impl Shard {
             exclusive,
             priority: options.priority,
             prefetch,
-            is_suspended: false,
+            unsettled_max: Consumer::unsettled_limit(prefetch, allowance),
             unsettled: 0,
             last_served: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
@@ -328,6 +329,7 @@ impl Shard {
         }
 
         self.hold_link_source(consumer.channel, cx.log);
+        self.fence_queue(cx.log, consumer.channel.connection, consumer.queue);
         let is_closed_by_broker = self
             .clients
             .is_closed_by_broker(consumer.channel.connection);
@@ -442,7 +444,7 @@ impl Clients {
             if let Some(consumer) = self.consumers.get_mut(id)
                 && is_higher_prefetch(prefetch, consumer.prefetch)
             {
-                consumer.prefetch = prefetch;
+                consumer.raise_prefetch(prefetch);
             }
         }
         self.schedule_channel_queues(queues, key);

@@ -52,7 +52,7 @@ impl Shard {
             queue_ready: self.streams.backlog_of(queue, *id),
             is_alone: channel.consumers.len() == 1,
             no_ack: view.no_ack,
-            is_suspended: consumer.is_suspended,
+            is_suspended: consumer.is_suspended(),
             is_queue_paused: queue.is_paused(),
             is_blocked: view.is_blocked,
             is_standby: view.single_active == Some(false),

@@ -132,12 +132,11 @@ impl Queues {
             }
 
             let channel = clients.channels.get(&consumer.channel)?;
-            // A prefetch limit of 0 means no limit.
-            let remaining = match consumer.prefetch {
-                0 => u64::MAX,
-                limit => limit.saturating_sub(consumer.unsettled),
-            };
-            Some(remaining.min(channel.remaining_prefetch()))
+            Some(
+                consumer
+                    .remaining_prefetch()
+                    .min(channel.remaining_prefetch()),
+            )
         };
         queue
             .consumers

@@ -526,7 +526,7 @@ impl Queues {
         let has_credit =
             connection.is_some_and(|connection| connection.delivery_credit() > pending_credit);
         let fits_in_flight =
-            is_below_byte_limit && in_flight + waiting < u64::from(client.receive_max);
+            is_below_byte_limit && in_flight + waiting < u64::from(client.in_flight_max);
         has_credit && waiting < ASSIGNED_READY_MAX && (bypasses_receive_max || fits_in_flight)
     }
 

@@ -517,7 +517,7 @@ fn end_of_deliverable_sequences(
 ) -> Sequence {
     let session = queue.role.session();
     let in_flight_count = session.map_or(0, |session| session.in_flight.len());
-    let mut free_in_flight = usize::from(client.receive_max).saturating_sub(in_flight_count);
+    let mut free_in_flight = usize::from(client.in_flight_max).saturating_sub(in_flight_count);
     let mut in_flight_bytes = session.map_or(0, |session| session.in_flight.total_bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
     for item in queue

@@ -109,6 +109,7 @@ impl Shard {
                 connection,
                 slot,
                 receive_max: receive_max.max(1),
+                in_flight_max: receive_max.max(1),
                 bytes_max,
                 repeats_refused,
             });

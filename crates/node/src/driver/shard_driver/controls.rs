@@ -1,6 +1,6 @@
 //! Shard operations that stop and resume deliveries.
 
-use menzil_core::PauseError;
+use menzil_core::{PauseError, UnackedLimits};
 
 use super::ShardDriver;
 use crate::driver::Node;
@@ -19,11 +19,11 @@ impl ShardDriver {
         })
     }
 
-    /// Suspends the consumers that hold too many deliveries. Without a budget, it resumes all.
-    pub(crate) fn suspend_consumers(&self, node: &Node, budget: Option<u64>) {
+    /// Sets or removes the limits on the unacknowledged deliveries of each client.
+    pub(crate) fn limit_unacked(&self, node: &Node, limits: Option<&UnackedLimits>) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, mut effects, log) = batch.parts(flush_list);
-            shard.suspend_consumers(effects.now_ms, budget, log, &mut effects);
+            shard.limit_unacked(effects.now_ms, limits, log, &mut effects);
         });
     }
 }

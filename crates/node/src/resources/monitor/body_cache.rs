@@ -11,7 +11,7 @@ use crate::driver::Node;
 pub(crate) fn adjust_limits(node: &Node) {
     // The backlogs of suspended consumers must stay on disk, or they would use the memory that the
     // suspension has saved.
-    let is_memory_short = node.alarms.suspends_consumers.load(Ordering::Relaxed);
+    let is_memory_short = node.alarms.unacked_max.load(Ordering::Relaxed) > 0;
     let divisor = if is_memory_short { 32 } else { 3 };
     let pool_bytes = node.alarms.usage().memory_limit / divisor;
     // A watermark of 0 is a way to block publishers, and must not empty the caches.

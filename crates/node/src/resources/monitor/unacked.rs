@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use menzil_base::log;
+use menzil_core::UnackedUsage;
 
 use crate::driver::Node;
 
@@ -22,7 +23,8 @@ const END_PERCENT: u64 = 60;
 /// Suspends or resumes consumers according to the last memory reading. Blocks the thread.
 pub(super) fn adjust_limits(node: &Node) {
     let usage = node.alarms.usage();
-    let was_suspending = node.alarms.suspends_consumers.load(Relaxed);
+    let previous_max = node.alarms.unacked_max.load(Relaxed);
+    let was_suspending = previous_max > 0;
     let percent = if was_suspending {
         END_PERCENT
     } else {
@@ -35,20 +37,27 @@ pub(super) fn adjust_limits(node: &Node) {
     }
 
     let budget = (usage.memory_limit / WATERMARK_DIVISOR / DELIVERY_BYTES).max(BUDGET_MIN);
-    let mut deliveries = 0;
-    let mut affected = Vec::new();
-    for shard in node.shards.all() {
-        let found = shard.inspect(|shard| shard.excessive_unacked(budget));
-        deliveries += found.deliveries;
-        if found.deliveries > 0 || found.has_suspended {
-            affected.push(shard);
-        }
-    }
+    let mut unacked = UnackedUsage::default();
+    let affected: Vec<_> = node
+        .shards
+        .all()
+        .filter(|shard| shard.inspect(|shard| shard.measure_unacked(&mut unacked)))
+        .collect();
+    let deliveries = unacked.total();
     let is_suspending = is_short && deliveries > budget;
+    // The other clients share one more budget. It does not depend on the free memory, so that they
+    // can still drain a backlog that has used it up.
+    let unacked_max = match (was_suspending, is_suspending) {
+        (false, false) => return,
+        (false, true) => deliveries + budget,
+        (true, true) => previous_max.min(deliveries + budget),
+        (true, false) => 0,
+    };
+    let limits = is_suspending.then(|| unacked.into_limits(unacked_max.saturating_sub(deliveries)));
     for shard in affected {
-        shard.suspend_consumers(node, is_suspending.then_some(budget));
+        shard.limit_unacked(node, limits.as_ref());
     }
-    node.alarms.suspends_consumers.store(is_suspending, Relaxed);
+    node.alarms.unacked_max.store(unacked_max, Relaxed);
 
     if is_suspending
         && !was_suspending

@@ -207,7 +207,7 @@ impl Clients {
             && self.can_accept_delivery(consumer)
             && !has_pending_work();
         // A drain must not wait for a pause or a limit to end.
-        let may_deliver = queue.allows_delivery() && !consumer.is_suspended;
+        let may_deliver = queue.allows_delivery() && !consumer.is_suspended();
         Some(AvailableMessages {
             available,
             has_more: available > 0 && may_deliver && !is_assigned_to_others,

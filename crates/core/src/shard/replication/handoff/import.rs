@@ -185,7 +185,7 @@ impl<'a> Importer<'a> {
             exclusive: moved.exclusive,
             priority: moved.priority,
             prefetch: moved.prefetch,
-            is_suspended: false,
+            unsettled_max: Consumer::unsettled_limit(moved.prefetch, u64::MAX),
             // `import_delivery` counts the unacknowledged deliveries later.
             unsettled: 0,
             last_served: moved.last_served,
