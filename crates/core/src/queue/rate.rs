@@ -20,10 +20,30 @@ const CATCH_UP_NS: u64 = 25 * NS_PER_MS;
 /// A number of deliveries per second, minute or hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryRate {
-    per_hour: u64,
-    units_per_hour: u16,
-    unit: char,
+    count: u64,
+    unit: TimeUnit,
 }
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct TimeUnit {
+    symbol: char,
+    per_hour: u16,
+}
+
+const UNITS: [TimeUnit; 3] = [
+    TimeUnit {
+        symbol: 's',
+        per_hour: 3600,
+    },
+    TimeUnit {
+        symbol: 'm',
+        per_hour: 60,
+    },
+    TimeUnit {
+        symbol: 'h',
+        per_hour: 1,
+    },
+];
 
 impl DeliveryRate {
     /// A description of the valid values, for error messages.
@@ -31,36 +51,30 @@ impl DeliveryRate {
         "a count from 1 to 1000000 per s, m or h, such as \"50/s\" or \"100/m\"";
 
     pub(crate) fn parse(value: Value<'_>) -> Option<Self> {
-        let (count, unit) = std::str::from_utf8(as_string(value)?)
+        let (count, symbol) = std::str::from_utf8(as_string(value)?)
             .ok()?
             .split_once('/')?;
-        let (unit, units_per_hour): (char, u16) = match unit {
-            "s" => ('s', 3600),
-            "m" => ('m', 60),
-            "h" => ('h', 1),
-            _ => return None,
-        };
-        let count: u64 = count.parse().ok()?;
-        (1..=COUNT_MAX).contains(&count).then(|| Self {
-            per_hour: count * u64::from(units_per_hour),
-            units_per_hour,
-            unit,
-        })
+        let unit = UNITS
+            .into_iter()
+            .find(|unit| symbol.chars().eq([unit.symbol]))?;
+        let count = count.parse().ok()?;
+        (1..=COUNT_MAX)
+            .contains(&count)
+            .then_some(Self { count, unit })
     }
 
     pub(crate) fn per_hour(self) -> u64 {
-        self.per_hour
+        self.count * u64::from(self.unit.per_hour)
     }
 
     fn interval_ns(self) -> u64 {
-        NS_PER_HOUR.div_ceil(self.per_hour)
+        NS_PER_HOUR.div_ceil(self.per_hour())
     }
 }
 
 impl fmt::Display for DeliveryRate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.per_hour / u64::from(self.units_per_hour);
-        write!(f, "{count}/{}", self.unit)
+        write!(f, "{}/{}", self.count, self.unit.symbol)
     }
 }
 
