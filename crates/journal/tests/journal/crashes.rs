@@ -228,9 +228,14 @@ impl World {
         if self.random.below(2) == 0 {
             return (1..=3).all(|shard| self.checkpoint(shard));
         }
-        let (shards, batch): (Vec<_>, Vec<_>) = (1..=3)
-            .filter_map(|shard| Some((shard, self.begin_checkpoint(shard)?)))
-            .unzip();
+        let mut shards = Vec::new();
+        let mut batch = Vec::new();
+        for shard in 1..=3 {
+            if let Some(checkpoint) = self.begin_checkpoint(shard) {
+                shards.push(shard);
+                batch.push(checkpoint);
+            }
+        }
         let results = self.journal().install_checkpoints(&batch);
         for (shard, result) in shards.into_iter().zip(&results) {
             if result.is_ok() {
