@@ -37,7 +37,10 @@ const GAP_TIMEOUT: Duration = Duration::from_secs(10);
 const LANE_TIMEOUT: Duration = Duration::from_secs(3);
 const LANE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a trunk may take to answer a ping after a long loss of the replication connections.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// This exceeds the interval at which they try to connect.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer a trunk that has answered that ping waits for the node to count as alive.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A trunk fails if the other host takes none of its output for this long.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
@@ -247,7 +250,9 @@ impl Trunks {
         });
         let reason = tokio::select! {
             reason = Box::pin(task) => reason.to_string(),
-            () = await_long_gap(&trunk, node, views) => "the node is unreachable".to_owned(),
+            () = await_long_gap(|| trunk.flush(), node, views, GAP_TIMEOUT) => {
+                "the node is unreachable".to_owned()
+            }
             () = self.await_one_way_gap(&trunk, node, node_timeout), if is_outgoing => {
                 "this node cannot connect to it".to_owned()
             }
@@ -273,6 +278,7 @@ impl Trunks {
             gap += LANE_CHECK_INTERVAL;
             if gap >= node_timeout + GAP_TIMEOUT
                 && timeout(PING_TIMEOUT, trunk.flush()).await.is_err()
+                && !self.peers.is_connected(node)
             {
                 return;
             }
@@ -281,16 +287,35 @@ impl Trunks {
 }
 
 /// Completes when the node has been down for too long, or the trunk does not work after its return.
-async fn await_long_gap(trunk: &Trunk, node: NodeId, mut views: Views) {
+/// `ping` completes when the other end of the trunk has answered.
+async fn await_long_gap<F: Future<Output = ()>>(
+    ping: impl Fn() -> F,
+    node: NodeId,
+    mut views: Views,
+    gap_timeout: Duration,
+) {
     loop {
         await_liveness(&mut views, node, false).await;
-        let returned = await_liveness(&mut views, node, true);
+        let overdue = async {
+            sleep(gap_timeout).await;
+            // After a repair, the trunk can be in use again before the node counts as alive.
+            if timeout(PING_TIMEOUT, ping()).await.is_ok() {
+                sleep(RECONNECT_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = await_liveness(&mut views, node, true) => {}
+            () = overdue => return,
+        }
         // The node may return as a new process on another host, which does not have this socket.
         // The check has its own time limit, because TCP's retransmissions slow down during a gap.
-        if timeout(GAP_TIMEOUT, returned).await.is_err()
-            || timeout(GAP_TIMEOUT, trunk.flush()).await.is_err()
-        {
-            return;
+        // A further gap ends the check, which is repeated afterwards.
+        tokio::select! {
+            biased;
+            () = await_liveness(&mut views, node, false) => {}
+            () = ping() => {}
+            () = sleep(gap_timeout) => return,
         }
     }
 }
@@ -311,4 +336,52 @@ fn acceptor(
     arrivals: mpsc::UnboundedSender<IncomingSubstream>,
 ) -> impl Fn(Substream) {
     move |substream| drop(arrivals.send((from, substream)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    const NODE: NodeId = 2;
+    const LIMIT: Duration = Duration::from_millis(1);
+
+    fn view(live_nodes: &[NodeId]) -> Arc<View> {
+        Arc::new(View {
+            live_nodes: live_nodes.to_vec(),
+            ..View::default()
+        })
+    }
+
+    /// Timers fire only while the test's single thread awaits, so the load does not affect this.
+    fn keeps_trunk(gap: Pin<&mut impl Future>) -> bool {
+        gap.poll(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
+    }
+
+    #[tokio::test]
+    async fn a_trunk_that_answers_is_kept_until_its_node_has_reconnected() {
+        let (sender, views) = watch::channel(view(&[]));
+        let mut gap = pin!(await_long_gap(|| ready(()), NODE, views, LIMIT));
+        assert!(keeps_trunk(gap.as_mut()));
+        sleep(2 * LIMIT).await;
+        assert!(keeps_trunk(gap.as_mut()));
+        sender.send_replace(view(&[NODE]));
+        assert!(keeps_trunk(gap));
+    }
+
+    #[tokio::test]
+    async fn a_second_gap_postpones_the_check_of_a_silent_trunk() {
+        let (sender, views) = watch::channel(view(&[]));
+        let mut gap = pin!(await_long_gap(pending, NODE, views, LIMIT));
+        for live_nodes in [&[][..], &[NODE], &[], &[NODE]] {
+            sender.send_replace(view(live_nodes));
+            assert!(keeps_trunk(gap.as_mut()));
+            sleep(2 * LIMIT).await;
+        }
+        gap.await;
+    }
 }
