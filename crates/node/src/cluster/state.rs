@@ -36,6 +36,7 @@ pub use deferred_step::DeferredStep;
 pub(crate) use deferred_step::request_step;
 pub(crate) use drain::Listener;
 pub(crate) use inbox::{Inbox, StepGuard};
+pub(crate) use relays::StrandedClient;
 pub use relays::{Offer, Registration, Relays, WaitingClients};
 pub use trunks::Trunks;
 pub use view::{Outage, UnavailableReason, View};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::cluster::dropped_clients;
 use crate::cluster::state::View;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
@@ -26,6 +27,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         node_timeout,
         is_enabled,
     ));
+    tokio::spawn(dropped_clients::run(Arc::clone(&node)));
     let mut changes = cluster.view.subscribe();
     let mut last_view = Arc::<View>::default();
     loop {

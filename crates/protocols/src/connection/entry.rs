@@ -288,6 +288,11 @@ impl ResumableTunnel {
             self.wait = None;
             return Ok(());
         }
+        let stranded_term = self.upstream.stranded_term(is_alive, expectation);
+        self.registration.set_stranded(stranded_term);
+        if stranded_term.is_some() && self.registration.is_dropped() {
+            return Err(End::Lost);
+        }
         let limit_ms = node.settings.cluster_leader_wait_seconds * 1000;
         let wait = self.wait.get_or_insert_with(|| LeaderWait::new(now_ms));
         wait.observe(self.registration.waiting_clients());

@@ -217,3 +217,28 @@ def test_a_node_that_misses_a_forced_move_closes_its_abandoned_clients_when_it_r
     assert watcher.payloads(1) == [b"abandoned"]
     scene.entry.resume()
     conn.expect_connection_close(320, timeout=WAIT)
+
+
+def test_a_returning_node_closes_the_clients_that_an_earlier_leader_has_abandoned(scene, tmp_path):
+    watcher = scene.mqtt(scene.third)
+    watcher.subscribe((f"$share/group/{scene.name}", 1))
+    watcher.sock.settimeout(WAIT)
+    idle = scene.mqtt(scene.entry, will=(scene.name, b"abandoned", 1, False))
+    for _ in range(CLIENTS):
+        scene.mqtt(scene.entry)
+    # A client with a shared subscription is never idle, so it ends with its trunk.
+    scene.mqtt(scene.entry, will=(scene.name, b"trunk ended", 1, False)).subscribe(("$share/group/topic", 1))
+    hold = tmp_path / "detachment"
+    hold.touch()
+    with ThreadPoolExecutor() as pool:
+        moving = pool.submit(scene.move, scene.third, force=True)
+        until(lambda: DELAYED in scene.leader.log)
+        scene.entry.pause()
+        assert watcher.payloads(1) == [b"trunk ended"]
+        hold.unlink()
+        moving.result()
+    assert watcher.payloads(1) == [b"abandoned"]
+    scene.third.kill()
+    scene.entry.resume()
+    idle.sock.settimeout(WAIT)
+    idle.expect(rawmqtt.DISCONNECT)

@@ -19,6 +19,7 @@ use menzil_cluster::NodeId;
 use menzil_core::resume::Progress;
 use menzil_model::Name;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 /// How often to check whether clients still wait after a leader change. Once none does, the change
@@ -60,6 +61,7 @@ pub struct Registration {
     notifier: Arc<Notify>,
     bytes: u64,
     is_waiting: bool,
+    is_stranded: bool,
     /// The MQTT client identifier, which is empty in other protocols.
     client_id: Bytes,
     has_delayed_input: bool,
@@ -73,6 +75,14 @@ pub struct WaitingClients {
     pub last_resumed_ms: u64,
 }
 
+/// A waiting client whose tunnel no longer reaches a leader.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct StrandedClient {
+    pub(crate) number: u64,
+    /// A term whose leader has served the client. Earlier leaders may not know it.
+    pub(crate) term: u64,
+}
+
 struct Client {
     notifier: Arc<Notify>,
     offer: Option<Box<Offer>>,
@@ -80,12 +90,16 @@ struct Client {
     user: Option<Name>,
     /// The reason, if an operator has closed the user's connections.
     close_reason: Option<Box<str>>,
+    /// Whether a leader has confirmed that the client's record is gone.
+    is_dropped: bool,
 }
 
-/// The numbers of clients that one leader change has affected, for a single log line.
+/// The clients that one leader change has affected. Their counts make a single log line.
 #[derive(Default)]
 struct LeaderChange {
     waiting: WaitingClients,
+    /// The terms of the stranded clients, by their numbers.
+    stranded: HashMap<u64, u64>,
     resumed: u64,
     not_resumed: u64,
     /// Why the first client was not resumed.
@@ -101,6 +115,7 @@ impl Relays {
             offer: None,
             user: None,
             close_reason: None,
+            is_dropped: false,
         };
         self.clients.lock().insert(number, client);
         Registration {
@@ -110,6 +125,7 @@ impl Relays {
             notifier,
             bytes: 0,
             is_waiting: false,
+            is_stranded: false,
             client_id: Bytes::new(),
             has_delayed_input: false,
         }
@@ -145,6 +161,36 @@ impl Relays {
                 .is_some_and(|name| name.as_bytes() == user)
             {
                 client.close_reason = Some(reason.into());
+                client.notifier.notify_one();
+            }
+        }
+    }
+
+    /// Returns the virtual hosts in which clients wait, and none has resumed since `since_ms`.
+    pub(crate) fn stalled_vhosts(&self, since_ms: u64) -> Vec<Name> {
+        self.leader_changes
+            .lock()
+            .iter()
+            .filter(|(_, change)| change.waiting.last_resumed_ms < since_ms)
+            .map(|(vhost, _)| vhost.clone())
+            .collect()
+    }
+
+    pub(crate) fn stranded_clients(&self, vhost: &Name) -> Vec<StrandedClient> {
+        self.leader_changes
+            .lock()
+            .get(vhost)
+            .into_iter()
+            .flat_map(|change| &change.stranded)
+            .map(|(&number, &term)| StrandedClient { number, term })
+            .collect()
+    }
+
+    /// Tells these clients that no leader will resume them.
+    pub(crate) fn mark_dropped(&self, numbers: &[u64]) {
+        for number in numbers {
+            if let Some(client) = self.clients.lock().get_mut(number) {
+                client.is_dropped = true;
                 client.notifier.notify_one();
             }
         }
@@ -210,7 +256,7 @@ impl Registration {
         self.number
     }
 
-    /// Returns the signal that is notified when an offer arrives, or an operator closes the client.
+    /// Returns the signal that is notified when an offer arrives, or the client is to be closed.
     pub fn notifier(&self) -> Arc<Notify> {
         Arc::clone(&self.notifier)
     }
@@ -252,11 +298,36 @@ impl Registration {
         total.load(Ordering::Relaxed)
     }
 
+    /// Whether a leader has confirmed that none will resume this client.
+    pub fn is_dropped(&self) -> bool {
+        self.relays
+            .clients
+            .lock()
+            .get(&self.number)
+            .is_some_and(|client| client.is_dropped)
+    }
+
+    /// Has this node ask the leader about a waiting client that was served in `term`. `None` ends
+    /// that, as does the end of the wait.
+    pub fn set_stranded(&mut self, term: Option<u64>) {
+        if self.is_stranded == term.is_some() {
+            return;
+        }
+        self.is_stranded = term.is_some();
+        self.relays.update_leader_change(&self.vhost, |change| {
+            match term {
+                Some(term) => change.stranded.insert(self.number, term),
+                None => change.stranded.remove(&self.number),
+            };
+        });
+    }
+
     pub fn set_waiting(&mut self, is_waiting: bool) {
         if self.is_waiting == is_waiting {
             return;
         }
         self.is_waiting = is_waiting;
+        self.set_stranded(None);
         let relays = &self.relays;
         let vhost = &self.vhost;
         if is_waiting {

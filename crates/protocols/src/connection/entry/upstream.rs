@@ -219,6 +219,17 @@ impl Upstream {
         (is_replaced, expectation)
     }
 
+    /// Returns the tunnel's term if its leader has no way to tell it that the client is closed.
+    /// `is_alive` says whether that leader is reachable.
+    pub(super) fn stranded_term(&self, is_alive: bool, expectation: Expectation) -> Option<u64> {
+        let is_stranded = match self.stage {
+            Stage::Serving | Stage::Paused | Stage::Resuming => !is_alive,
+            Stage::Moved => expectation != Expectation::Handoff,
+            Stage::Lost { .. } => true,
+        };
+        (is_stranded && self.term != UNKNOWN_TERM).then_some(self.term)
+    }
+
     /// Tells the relay whether the tunnel waits for a leader. The substream of a replaced leader
     /// stays in use, because this node's view of the cluster may change back, and `Moved` may still
     /// be on its way.

@@ -252,6 +252,13 @@ impl Shard {
         self.resumption.is_active()
     }
 
+    /// Whether the table shows that a client is neither connected nor pending. An absent table
+    /// shows nothing.
+    #[doc(hidden)]
+    pub fn has_dropped_client(&self, client: ClientId) -> bool {
+        self.resumption.is_active() && !self.resumption.has_record(client)
+    }
+
     /// Ends a batch of commands: writes the progress of clients, and starts or stops the table.
     #[inline(never)]
     pub(crate) fn finish_resumable_batch(&mut self, log: &mut dyn Log) {
