@@ -18,6 +18,8 @@ use crate::error::Error;
 use crate::format::Manifest;
 use crate::names::{BaseName, LogPosition, block_key, parse_block_name};
 
+/// The minimum number of bases that a busy server takes in a retention period.
+pub(crate) const BASES_PER_RETENTION_PERIOD: u64 = 4;
 /// The maximum number of log object keys that are listed before the objects are deleted.
 const PAGE_KEYS_MAX: usize = 10_000;
 /// After this number of refusals, a run tries to delete no more manifests.
@@ -35,6 +37,33 @@ pub(crate) fn count_expired_bases(bases: &[BaseName], cutoff_ms: u64) -> usize {
         .filter(|(_, base)| base.time_ms <= cutoff_ms)
         .last()
         .map_or(0, |(position, _)| position)
+}
+
+/// Returns the number of bases before the newest one that is `retention_ms` old even if the clock
+/// has jumped ahead once. The correction of a slow clock is such a jump too.
+///
+/// A base's age is the sum of the intervals between the later bases and `now_ms`, without the
+/// longest, which may contain the jump. A limit on each interval bounds the effect of more jumps.
+pub(crate) fn count_expired_despite_jump(
+    bases: &[BaseName],
+    now_ms: u64,
+    retention_ms: u64,
+) -> usize {
+    let mut next_ms = now_ms;
+    let mut sum_ms = 0;
+    let mut longest_ms = 0;
+    for (position, base) in bases.iter().enumerate().rev() {
+        let interval_ms = next_ms
+            .saturating_sub(base.time_ms)
+            .min(retention_ms / BASES_PER_RETENTION_PERIOD);
+        sum_ms += interval_ms;
+        longest_ms = interval_ms.max(longest_ms);
+        if sum_ms - longest_ms >= retention_ms {
+            return position;
+        }
+        next_ms = base.time_ms;
+    }
+    0
 }
 
 /// Deletes everything that is older than `oldest_retained` and not part of it.
@@ -207,15 +236,42 @@ fn delete_log_before(archive: &Archive, id: &str, end: LogPosition) -> Result<()
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_base_in_the_future_expires_with_the_bases_that_follow_it() {
-        let bases = [10, u64::MAX, 30, 40].map(|time_ms| BaseName {
+    fn base_at(time_ms: u64) -> BaseName {
+        BaseName {
             number: 0,
             generation: 0,
             first_log: 0,
             time_ms,
             run: 0,
-        });
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_expires_no_base_early_and_delays_at_most_two() {
+        // The last time is the present. With a correct clock, 12 bases have expired.
+        for wrong in (0..20).flat_map(|start| (start..=20).map(move |end| start..end)) {
+            for wrong_origin_ms in [0_u64, 997, 1003, 1080, 9000] {
+                let time_ms = |step: u64| {
+                    10 * step
+                        + if wrong.contains(&step) {
+                            wrong_origin_ms
+                        } else {
+                            1000
+                        }
+                };
+                let bases: Vec<_> = (0..19).map(time_ms).map(base_at).collect();
+                let count = count_expired_despite_jump(&bases, time_ms(19), 70);
+                assert!(
+                    (10..=12).contains(&count),
+                    "{wrong:?} {wrong_origin_ms}: {count}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_base_in_the_future_expires_with_the_bases_that_follow_it() {
+        let bases = [10, u64::MAX, 30, 40].map(base_at);
         for (cutoff_ms, expired_count) in [(5, 0), (20, 0), (35, 2), (u64::MAX, 3)] {
             assert_eq!(count_expired_bases(&bases, cutoff_ms), expired_count);
         }

@@ -5,6 +5,7 @@
 //!
 //! Invariant: only an upload, damage, a failure, a lack of space or an operator makes a job due.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::data_disk::DataDisk;
 use crate::error::Error;
 use crate::format::Manifest;
 use crate::names::BaseName;
-use crate::retention;
+use crate::retention::{self, BASES_PER_RETENTION_PERIOD};
 use crate::verify::Inventory;
 
 /// A new base is due when the log since the last base reaches this size or this number of objects.
@@ -30,7 +31,6 @@ const LOG_OBJECTS_PER_BASE: u64 = 10_000;
 /// A new base is also due when the newest one reaches this age, or earlier if that is necessary to
 /// take `BASES_PER_RETENTION_PERIOD` bases.
 const BASE_AGE_MS_MAX: u64 = 24 * 3600 * 1000;
-const BASES_PER_RETENTION_PERIOD: u64 = 4;
 /// The wait before a repair doubles this often, to about an hour, while each repair is damaged too.
 const REPAIR_DOUBLINGS_MAX: u32 = 13;
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -43,6 +43,8 @@ const RETENTION_DOUBLINGS_MAX: u32 = 6;
 pub(super) struct Jobs {
     /// The bases of this backup, oldest first.
     bases: Vec<BaseName>,
+    /// When this process listed or completed each of `bases`, by its number.
+    known_since: BTreeMap<u64, Instant>,
     generation: u64,
     /// The size of the log since the newest base began.
     log_bytes: u64,
@@ -95,6 +97,10 @@ impl Jobs {
     pub(super) fn new(bases: Vec<BaseName>, generation: u64, log_bytes: u64) -> Self {
         Self {
             base_completed_ms: bases.last().map_or(0, |base| base.time_ms),
+            known_since: bases
+                .iter()
+                .map(|base| (base.number, Instant::now()))
+                .collect(),
             bases,
             generation,
             log_bytes,
@@ -244,6 +250,22 @@ impl Jobs {
         self.is_base_due || is_repair_due || inventory.needs_full_base()
     }
 
+    /// Counts the bases that have expired by their dates. Because the clock may be wrong, either
+    /// the monotonic clock or the intervals between the later bases must confirm their age.
+    fn count_expired_bases(&self, retention_ms: u64) -> usize {
+        let now_ms = system_ms();
+        let by_date =
+            retention::count_expired_bases(&self.bases, now_ms.saturating_sub(retention_ms));
+        let by_intervals = retention::count_expired_despite_jump(&self.bases, now_ms, retention_ms);
+        let is_old = |base: &BaseName| {
+            self.known_since
+                .get(&base.number)
+                .is_some_and(|since| since.elapsed() >= Duration::from_millis(retention_ms))
+        };
+        let by_uptime = self.bases.partition_point(is_old).saturating_sub(1);
+        by_date.min(by_intervals.max(by_uptime))
+    }
+
     /// Clears the request for retention. If a retention job has to run, returns the oldest base
     /// that it must keep.
     fn take_due_retention(&mut self, uploader: &Uploader<'_>) -> Option<BaseName> {
@@ -252,12 +274,11 @@ impl Jobs {
             .data_disk
             .as_ref()
             .is_some_and(DataDisk::is_short);
-        let cutoff_ms = if is_disk_short {
-            u64::MAX
+        let expired_count = if is_disk_short {
+            self.bases.len().saturating_sub(1)
         } else {
-            system_ms().saturating_sub(retention_ms(uploader))
+            self.count_expired_bases(retention_ms(uploader))
         };
-        let expired_count = retention::count_expired_bases(&self.bases, cutoff_ms);
         self.is_retention_due |= is_disk_short;
         if self
             .retention_retry_at
@@ -354,6 +375,7 @@ impl Jobs {
             "no other job changes the bases during an upload"
         );
         self.bases.push(name);
+        self.known_since.insert(name.number, Instant::now());
         debug_assert!(self.has_base(), "a new base makes the log restorable");
         self.base_completed_ms = system_ms();
         self.failures = 0;
@@ -404,6 +426,7 @@ impl Jobs {
                     self.retention_retry_at = None;
                     self.retention_failures = 0;
                     self.bases.retain(|base| base.number >= oldest_kept.number);
+                    self.known_since = self.known_since.split_off(&oldest_kept.number);
                 }
                 self.last_retention_base = Some(oldest_kept);
                 uploader
