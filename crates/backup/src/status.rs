@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use menzil_base::clock::system_ms;
+use menzil_base::clock::{Clock, system_ms};
 use menzil_node::driver::Node;
 use parking_lot::Mutex;
 
@@ -22,6 +22,9 @@ pub struct Status {
     /// When the oldest record that cannot be restored from the store was written, in milliseconds
     /// since 1970. `None` if the store has everything.
     pub behind_since_ms: Option<u64>,
+    pub(crate) log_lag: LagTimer,
+    pub(crate) base_lag: LagTimer,
+    damage_lag: LagTimer,
     /// The reason why the last request failed, without secrets. It is cleared when a retry
     /// succeeds.
     pub error: Option<String>,
@@ -45,7 +48,30 @@ impl Status {
         // The lag is at least 1 ms while the backup is behind, because 0 means that the backup is
         // up to date.
         let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since).max(1));
-        std::time::Duration::from_millis(lag_ms).as_secs_f64()
+        let timers_ms = [&self.log_lag, &self.base_lag, &self.damage_lag].map(LagTimer::elapsed_ms);
+        std::time::Duration::from_millis(timers_ms.into_iter().fold(lag_ms, u64::max)).as_secs_f64()
+    }
+}
+
+/// The start of one cause of lag, with a clock that continues if the system clock is set back.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LagTimer(Option<(u64, Clock)>);
+
+impl LagTimer {
+    pub(crate) fn set_start(&mut self, start_ms: Option<u64>) {
+        if self.0.map(|(known_ms, _)| known_ms) != start_ms {
+            self.0 = start_ms.map(|start_ms| {
+                let mut clock = Clock::start();
+                clock.advance_to(start_ms);
+                (start_ms, clock)
+            });
+        }
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        self.0.map_or(0, |(start_ms, clock)| {
+            clock.now_ms().saturating_sub(start_ms)
+        })
     }
 }
 
@@ -96,6 +122,10 @@ impl Monitor {
         status.error = status.error.or_else(|| status.verification.error.clone());
         // Damage counts as lag, so that the alerts on the lag and the warning at a stop cover it.
         let damaged_since_ms = status.verification.damaged_since_ms;
+        self.update(|shared| {
+            shared.damage_lag.set_start(damaged_since_ms);
+            status.damage_lag = shared.damage_lag.clone();
+        });
         status.behind_since_ms = damaged_since_ms
             .into_iter()
             .chain(status.behind_since_ms)

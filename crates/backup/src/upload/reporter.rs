@@ -120,6 +120,8 @@ impl<'a> Reporter<'a> {
 
         self.uploader.monitor.update(|status| {
             status.behind_since_ms = lag_start_ms;
+            status.log_lag.set_start(self.log_behind_since_ms);
+            status.base_lag.set_start(self.base_behind_since_ms);
             status.error = error.cloned();
         });
         let start_to_store_ms = lag_start_ms
