@@ -130,6 +130,7 @@ impl Uploader<'_> {
         let log_uploader = Uploader { archive, ..*self };
         let mut tail = self.node.journal.tail();
         let member = self.node.cluster.as_ref().map(Cluster::local_id);
+        self.monitor.inventory.lock().is_member = member.is_some();
         // The stored backup ID is valid only for the same encryption key and cluster member.
         let key_and_member = format!(
             "{}-{}",

@@ -80,11 +80,11 @@ impl Connection<'_> {
             };
         }
         let at_ms = system_ms();
-        let (base, log_end, uploaded_ms) = self.with(|inventory| {
+        let (base, log_end, covered_ms) = self.with(|inventory| {
             inventory.restart_reading_if_due(at_ms);
             inventory.is_comparison_due = false;
             let base = inventory.current_base();
-            (base, inventory.record.log_end, inventory.uploaded_until_ms)
+            (base, inventory.record.log_end, inventory.covered_until_ms())
         })?;
         let Some(base) = base else {
             return Ok(());
@@ -102,7 +102,7 @@ impl Connection<'_> {
         let this = Verified {
             base: base.number,
             at_ms,
-            restorable_ms: uploaded_ms.max(base.time_ms).min(at_ms),
+            restorable_ms: covered_ms.min(at_ms),
         };
         self.with(|inventory| {
             inventory.compare_manifests(&base, &manifests);

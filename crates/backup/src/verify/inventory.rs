@@ -36,6 +36,8 @@ pub(crate) struct Inventory {
     pub(crate) intact_leftovers: BTreeSet<(String, u64)>,
     /// The log has everything that was committed before this time.
     pub(crate) uploaded_until_ms: u64,
+    /// Whether the server is a member of a cluster.
+    pub(crate) is_member: bool,
 
     /// The number of times that the uploader has connected.
     pub(super) connection: u64,
@@ -257,6 +259,15 @@ impl Inventory {
     pub(super) fn current_base(&self) -> Option<BaseName> {
         let base = self.bases.last()?.name;
         (base.generation == self.record.log_end.generation).then_some(base)
+    }
+
+    /// Returns the time up to which a restore has everything, if the objects are intact. A cluster's
+    /// restore compares the members by their logs, so it may not use a base that is ahead of its log.
+    pub(super) fn covered_until_ms(&self) -> u64 {
+        match self.current_base() {
+            Some(base) if !self.is_member => self.uploaded_until_ms.max(base.time_ms),
+            Some(_) | None => self.uploaded_until_ms,
+        }
     }
 
     pub(super) fn record_verified(&mut self, verified: Verified) {

@@ -232,3 +232,14 @@ fn the_size_of_a_block_of_0_3_0_follows_from_its_trailer() {
         assert_eq!(archive.stored_bytes(&block), body.len() as u64);
     }
 }
+
+#[test]
+fn a_member_is_restorable_only_as_far_as_its_log() {
+    let site = Site::new();
+    let (base, _) = site.base(&[]);
+    let mut inventory = site.inventory.lock();
+    inventory.uploaded_until_ms = base.time_ms - 1;
+    assert_eq!(inventory.covered_until_ms(), base.time_ms);
+    inventory.is_member = true;
+    assert_eq!(inventory.covered_until_ms(), base.time_ms - 1);
+}
