@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use menzil_base::clock::system_ms;
 use menzil_base::{host, log};
 use menzil_journal::backup::TailPosition;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 
 use super::counter::WriteCounter;
@@ -265,6 +266,9 @@ impl<'a> HistoryTracker<'a> {
         }
         id.clone_into(&mut self.file.id);
         self.follow_cluster()?;
+        if node.cluster.is_some() && self.file.url != archive.to_string() {
+            self.find_earlier_rollbacks()?;
+        }
         self.counter.catch_up(node, mark);
         self.file = HistoryFile {
             id: id.to_owned(),
@@ -388,6 +392,38 @@ impl<'a> HistoryTracker<'a> {
         }
         let surveyed_ms = self.uploader.monitor.histories.unrivalled_ms();
         surveyed_ms.unwrap_or(self.file.unrivalled_ms)
+    }
+
+    /// Marks this member's earlier writers that have uploaded more than the directory has of them.
+    /// A directory that first used another store after its rollback could not see that until now.
+    fn find_earlier_rollbacks(&mut self) -> Result<(), Error> {
+        let Uploader { node, archive, .. } = *self.uploader;
+        let member = node.cluster.as_ref().map(Cluster::local_id);
+        let accounts = &mut self.counter.history.others;
+        let mut ids = archive.list_writer_ids()?;
+        if ids.contains(&self.file.id) {
+            // Only the address of the store has changed.
+            return Ok(());
+        }
+        ids.retain(|id| accounts.contains_key(id));
+        let cluster_id = self.file.state.cluster.as_ref().map(|own| &own.id);
+        for writer in read_writers(archive, &ids)? {
+            if let Some(state) = writer.newest_state()
+                && let Some(cluster) = &state.cluster
+                && Some(&cluster.id) == cluster_id
+                && Some(cluster.member) == member
+                && let Some(account) = accounts.get_mut(&writer.id)
+            {
+                // The end of a base is recorded only after its upload, so only the log is evidence.
+                let counted_batch = state
+                    .history
+                    .as_ref()
+                    .map_or(u64::MAX, |history| history.counted_batch);
+                account.is_rolled_back |=
+                    state.mark.last_batch.min(counted_batch) > account.accounted_batch;
+            }
+        }
+        Ok(())
     }
 
     /// Gives up the other members of a cluster that `menzil cluster recover` has replaced.

@@ -47,6 +47,24 @@ def test_a_snapshot_with_a_new_key_is_related_to_its_original(site, store, key_f
     assert "written both" in until(lambda: status(node).get("history_problem"), "the conflict")
 
 
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+def test_a_cluster_returns_from_another_store(site, store, directory, is_rolled_back):
+    cluster = site.cluster(1, store, **QUICK)
+    node = cluster.leader()
+    save(node, b"1")
+    snapshot = take_snapshot(node)
+    save(node, b"2")
+    node.kill()
+    if is_rolled_back:
+        roll_back(node, snapshot)
+    for target in directory, store:
+        node.settings += ["--set", f"backup_url={target.url}"]
+        node.start()
+        save(cluster.leader(), b"3")
+        node.kill()
+    assert ("must choose one member's backup" in menzil("restore", store.url, "--list")) == is_rolled_back
+
+
 def test_a_rolled_back_cluster_needs_a_choice(site, store):
     cluster = site.cluster(3, store, **QUICK)
 
