@@ -9,6 +9,7 @@
 //! error.
 
 mod bounds;
+mod clocks;
 mod gaps;
 mod members;
 mod retrieval;

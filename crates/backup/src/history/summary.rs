@@ -188,6 +188,18 @@ impl Summary {
             .any(|id| self.accounts.contains_key(id))
     }
 
+    /// Returns the point at which this history began, and its predecessor if that is readable.
+    pub(crate) fn find_predecessor<'h>(
+        &'h self,
+        all: &'h [Self],
+    ) -> Option<(&'h Predecessor, &'h Self)> {
+        let fork = self.predecessor.as_ref()?;
+        let earlier = all.iter().find(|other| {
+            other.id == fork.id && other.depth < self.depth && other.error.is_none()
+        })?;
+        Some((fork, earlier))
+    }
+
     /// Whether the writer or cluster `id` is an ancestor or a member of this history.
     pub(crate) fn descends_from(&self, id: &str) -> bool {
         self.account(id).writes.is_some() || self.clusters.iter().any(|cluster| cluster == id)

@@ -22,6 +22,9 @@ use crate::replicas::{is_majority_unknown, newest_catalog, plan};
 use crate::survey::Writer;
 use crate::target::TargetDirectory;
 
+/// The time within which an entry normally reaches the backups of all running members.
+const REPLICATION_SECONDS: u32 = 2;
+
 /// The mirrors from which a cluster is restored.
 pub(super) struct Sources {
     /// The mirror that is restored whole.
@@ -59,6 +62,18 @@ impl Member<'_> {
             reaches_point: self.reaches_point,
             has_unknown_end: self.has_unknown_end,
         }
+    }
+
+    fn has_intact_point(&self) -> bool {
+        self.reaches_point && self.damage.is_none()
+    }
+
+    /// Returns the end of a replica at the restore point, if its backup is downloaded and intact.
+    fn exact_end(&self, group: u64) -> Option<&(u64, u64)> {
+        if self.mirror.is_none() || self.damage.is_some() {
+            return None;
+        }
+        self.known.replicas.get(&group)
     }
 
     /// Replaces the upper bounds of an intact, downloaded backup by the ends of its replicas.
@@ -159,9 +174,53 @@ impl Restore<'_> {
             }
             if until == Until::End {
                 self.warn_if_named_is_behind(&members);
+            } else if has_alternatives && !members.iter().any(|member| member.is_named) {
+                self.warn_if_clocks_differ(&mut members, until, target)?;
             }
             return Ok(sources);
         }
+    }
+
+    /// Warns of restored entries that at least half of the members date after the restore time.
+    /// They are not left out, because those members may instead have been behind.
+    fn warn_if_clocks_differ(
+        &self,
+        members: &mut [Member<'_>],
+        until: Until,
+        target: &TargetDirectory,
+    ) -> Result<(), Error> {
+        let Until::Time(seconds) = until else {
+            return Ok(());
+        };
+        let later = Until::Time(seconds.saturating_add(REPLICATION_SECONDS));
+        let mut ends = Vec::new();
+        for member in &*members {
+            let bounds = Bounds::read(self.archive, member.writer, later)?;
+            ends.push(bounds.unwrap_or_default().lower);
+        }
+        if find_late_member(members, &ends).is_none() {
+            return Ok(());
+        }
+        // A member may only have uploaded the entries late. Its journal shows when it got them.
+        for member in members
+            .iter_mut()
+            .filter(|member| member.has_intact_point())
+        {
+            if member.mirror.is_none() && member.lower_bounds != member.known.replicas {
+                let retrieved = self.retrieve(member.writer, until, Some(&target.download_dir))?;
+                self.record(member, retrieved)?;
+                member.read_exact_ends(target, until)?;
+            }
+        }
+        if let Some(late) = find_late_member(members, &ends) {
+            self.warn(format!(
+                "the restore has records that backup {0} dates after that time. Either the \
+                 members' clocks differed, or that member was behind. `--from {0}` restores \
+                 without these records",
+                late.writer.id
+            ));
+        }
+        Ok(())
     }
 
     fn warn_if_named_is_behind(&self, members: &[Member<'_>]) {
@@ -305,6 +364,32 @@ impl Restore<'_> {
             others.unwrap_or_default()
         ))
     }
+}
+
+/// If at least half of a group's replicas are not known to have had its last restored entry, returns
+/// the member with the most recent of them. `later_ends` has the ends that each member's log shows
+/// shortly after the restore point.
+fn find_late_member<'m, 'w>(
+    members: &'m [Member<'w>],
+    later_ends: &[BTreeMap<u64, (u64, u64)>],
+) -> Option<&'m Member<'w>> {
+    let groups: BTreeSet<_> = later_ends.iter().flat_map(BTreeMap::keys).collect();
+    groups.into_iter().find_map(|group| {
+        let restored = members
+            .iter()
+            .filter_map(|member| member.exact_end(*group))
+            .max()?;
+        let (mut late, timely): (Vec<_>, Vec<_>) = members
+            .iter()
+            .zip(later_ends)
+            .filter_map(|(member, ends)| {
+                Some((member, member.exact_end(*group).max(ends.get(group))?))
+            })
+            .partition(|(_, end)| *end < restored);
+        late.retain(|(member, _)| member.has_intact_point());
+        let (member, _) = late.iter().max_by_key(|(_, end)| *end)?;
+        (late.len() >= timely.len()).then_some(*member)
+    })
 }
 
 /// Returns the members whose first base is unfinished. Their logs may show later records.

@@ -103,6 +103,10 @@ impl Restore<'_> {
         self.report_others(head, &all, from.is_some());
 
         let chosen = self.follow_descent(head, &all, &writers);
+        // A command that names a backup cannot take the option a second time.
+        let command = if from.is_some() { "" } else { command };
+        let is_named = from.is_some() && chosen.id == head.id;
+        self.check_clocks(chosen, &all, &writers, is_named, command)?;
         if from.is_some() {
             given_up.extend_from_slice(&all);
         } else if self.until != Until::End || self.allows_partial {
@@ -111,8 +115,6 @@ impl Restore<'_> {
         writers.retain(|writer| writer.source_id() == chosen.id);
         let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
         if chosen.is_rolled_back && named_index.is_none() {
-            // A command that names the cluster cannot take the option a second time.
-            let command = if from.is_some() { "" } else { command };
             return Err(Error::Ambiguous(
                 chosen.describe_rollback(&writers, command),
             ));
@@ -288,10 +290,7 @@ impl Restore<'_> {
         };
         let mut history = head;
         while !has_begun(history)
-            && let Some(fork) = &history.predecessor
-            && let Some(earlier) = all.iter().find(|other| {
-                other.id == fork.id && other.depth < history.depth && other.error.is_none()
-            })
+            && let Some((fork, earlier)) = history.find_predecessor(all)
         {
             if time_ms > fork.time_ms.next_multiple_of(1000) {
                 self.inform(format!(
