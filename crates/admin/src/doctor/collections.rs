@@ -105,7 +105,8 @@ fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
             format!("{state}, and its PostgreSQL schema belongs to another broker."),
             format!(
                 "If that broker is still in use, give this one its own database in `ingest_url`. \
-                 Otherwise run `menzil documents take-over{}`.",
+                 Otherwise run `menzil documents take-over{}`. Documents that exceed the limits of \
+                 this broker's ingest rules are then deleted.",
                 vhost_option(vhost)
             ),
         ),

@@ -114,7 +114,8 @@ enum Action {
     Export(export::Arguments),
     /// Become the owner of the virtual host's PostgreSQL schema
     ///
-    /// Run it on a restored or moved broker, after the original one has stopped.
+    /// Run it on a restored or moved broker, after the original one has stopped. Check its ingest
+    /// rules first: documents that exceed their limits are then deleted.
     TakeOver,
 }
 

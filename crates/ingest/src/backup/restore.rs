@@ -79,7 +79,8 @@ fn no_documents_warning(saved: Option<&Saved>) -> &'static str {
     if saved.is_some() {
         "the collections are in PostgreSQL and are not part of this backup; restore the \
          database, if necessary, before you start the server. Once it replaces the original \
-         one, run `menzil documents take-over` for each virtual host"
+         one, run `menzil documents take-over` for each virtual host. The restored limits of \
+         collections then also delete documents of a newer database, so check the ingest rules first"
     } else {
         "the documents of collections are not restored: the backup has no directory \
          collections, because it was taken with release 0.1.0 or copied incompletely"
