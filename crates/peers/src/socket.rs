@@ -132,13 +132,21 @@ pub(crate) fn set_options(socket: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_keepcnt(socket, 3)?)
 }
 
-/// Moves the socket to the reactor of `runtime`.
+/// Moves the socket to the reactor of `runtime`. If that runtime has stopped, it fails like a
+/// closed connection, which is not logged.
 pub(crate) fn move_to_runtime(runtime: &Handle, stream: &mut PeerStream) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     // A Tokio socket stays with its runtime, so it is replaced by a duplicate of its descriptor.
     let duplicate = socket.as_fd().try_clone_to_owned()?;
     let _entered = runtime.enter();
-    *socket = TcpStream::from_std(duplicate.into())?;
+    *socket = TcpStream::from_std(duplicate.into()).map_err(|error| {
+        // Tokio's only error of its own says that the runtime is shutting down.
+        if error.raw_os_error().is_some() {
+            error
+        } else {
+            io::Error::new(io::ErrorKind::BrokenPipe, "this node is stopping")
+        }
+    })?;
     Ok(())
 }
 
