@@ -65,4 +65,5 @@ pub use proposal::Proposal;
 pub use record::is_replica_record;
 pub use recovery::{RecoveredShards, Recovery};
 pub use reload::{Reload, ReloadResult};
+pub use replica::Candidate;
 pub use snapshot::{RecordCopy, SnapshotReceiver, SnapshotSender, SnapshotSource, StagedSnapshot};

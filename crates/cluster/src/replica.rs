@@ -69,6 +69,7 @@ use crate::nodes::Nodes;
 use crate::record::Vote;
 use crate::state::State;
 
+pub use transfer::Candidate;
 pub(crate) use transfer::TransferKind;
 
 const HEARTBEAT_TICKS: usize = 2;

@@ -33,7 +33,13 @@ impl Peers {
     pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
         let started_at = Instant::now();
         loop {
-            let retry_delay = match self.dial(link, Purpose::Lane(lane)).await {
+            let dialed = self.dial(link, Purpose::Lane(lane)).await;
+            if lane == Lane::Control {
+                link.state.lock().is_port_closed = dialed
+                    .as_ref()
+                    .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+            }
+            let retry_delay = match dialed {
                 Ok(stream) => {
                     log_if_control_lane(link, lane, "connected to a cluster node");
                     let _ = Box::pin(link.outboxes.get(lane).drain_into(stream)).await;

@@ -32,6 +32,8 @@ pub(crate) struct State {
     pub(crate) peer: Peer,
     /// The process that is accepted as this peer.
     pub(crate) process: Option<(Boot, Version)>,
+    /// Whether the peer's host refused the last attempt to connect the control lane.
+    pub(crate) is_port_closed: bool,
     /// The tasks that read the incoming lanes.
     pub(crate) receivers: PerLane<Option<JoinHandle<()>>>,
 }
@@ -49,6 +51,7 @@ impl Link {
             state: Mutex::new(State {
                 peer,
                 process: None,
+                is_port_closed: false,
                 receivers: PerLane::default(),
             }),
             outboxes: PerLane::default(),

@@ -223,6 +223,12 @@ impl Peers {
         })
     }
 
+    /// Whether that node's port refuses connections, which shows that its process is not running.
+    pub fn is_port_closed(&self, id: u64) -> bool {
+        self.link(id)
+            .is_some_and(|link| link.state.lock().is_port_closed)
+    }
+
     /// The version in that node's last accepted hello, or this node's own.
     pub fn version_of(&self, id: u64) -> Option<Version> {
         if id == self.me().id {

@@ -14,7 +14,7 @@ use menzil_journal::Disk;
 use super::Engine;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, Leadership};
-use crate::replica::{Replica, ReplicaContext, TransferKind};
+use crate::replica::{Candidate, Replica, ReplicaContext, TransferKind};
 
 impl<D: Disk> Engine<D> {
     /// Sets whether a virtual host's planned transfers begin with
@@ -50,12 +50,18 @@ impl<D: Disk> Engine<D> {
             .is_some_and(|to| !self.context.nodes.is_draining(to))
     }
 
-    /// Chooses another successor after a refusal. Returns `None` and keeps the plan if the transfer
-    /// is optional, or if all suitable voters have been tried.
-    pub fn replace_successor(&mut self, leadership: &Leadership) -> Option<NodeId> {
-        self.with_planned_transfer(leadership, |replica, context| {
-            replica.replace_successor(context)
-        })?
+    /// Lists the other voters of a group that this node leads, best first, without those that are
+    /// draining. While a transfer is planned, it lists only those that serve the plan's purpose.
+    pub fn successor_candidates(&self, group: GroupId) -> Vec<Candidate> {
+        self.replicas
+            .get(&group)
+            .map(|replica| replica.successor_candidates(&self.context))
+            .unwrap_or_default()
+    }
+
+    /// Changes the planned successor to one of the [`Engine::successor_candidates`].
+    pub fn set_successor(&mut self, leadership: &Leadership, to: NodeId) {
+        self.with_planned_transfer(leadership, |replica, _| replica.set_successor(to));
     }
 
     /// Proposes all that was appended, and discards whatever is appended later. The leader then

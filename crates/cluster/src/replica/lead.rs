@@ -41,8 +41,8 @@ pub(crate) struct LeaderState {
     pub(super) checkpoint_after: Option<u64>,
     /// The node to which the host is preparing a transfer.
     pub(super) successor: Option<NodeId>,
-    /// The voters that may replace the successor if it refuses the planned transfer.
-    pub(super) other_successors: Vec<NodeId>,
+    /// The voters among which the host may choose the successor of the planned transfer.
+    pub(super) eligible_successors: Vec<NodeId>,
     /// Whether the planned transfer began before a suspension. It can then only be cancelled,
     /// because the successor expects a log that ends in the earlier term.
     pub(super) is_plan_outdated: bool,
@@ -128,7 +128,7 @@ impl<D: Disk> Replica<D> {
             proposed: VecDeque::new(),
             checkpoint_after: None,
             successor: None,
-            other_successors: Vec::new(),
+            eligible_successors: Vec::new(),
             is_plan_outdated: false,
             suspension: None,
         });

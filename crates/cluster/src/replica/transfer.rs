@@ -32,6 +32,14 @@ pub(crate) enum TransferKind {
     Required,
 }
 
+/// A voter to which a leadership could be transferred.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    pub id: NodeId,
+    /// Whether the voter is alive, and has enough of the log to take over.
+    pub is_ready: bool,
+}
+
 impl<D: Disk> Replica<D> {
     /// Transfers the leadership if this node is draining, its disk has stalled, or it has an alarm
     /// that blocks publishers whom another leader could serve. Returns whether a transfer has begun
@@ -125,27 +133,43 @@ impl<D: Disk> Replica<D> {
         }
         if !was_planned && let Some(leader) = &mut self.leader_state {
             let voters = self.members.voters.iter().copied();
-            leader.other_successors = voters
-                .filter(|id| Some(*id) != best && is_candidate(*id))
-                .collect();
+            leader.eligible_successors = voters.filter(|id| is_candidate(*id)).collect();
         }
         true
     }
 
-    /// Changes the plan to a voter that it has not tried yet, and returns that voter.
-    pub(crate) fn replace_successor(&mut self, context: &ReplicaContext<D>) -> Option<NodeId> {
-        let others = &self.leader_state.as_ref()?.other_successors;
+    /// See [`crate::Engine::successor_candidates`].
+    pub(crate) fn successor_candidates(&self, context: &ReplicaContext<D>) -> Vec<Candidate> {
+        let Some(leader) = &self.leader_state else {
+            return Vec::new();
+        };
         let nodes = &context.nodes;
-        let to = others
-            .iter()
-            .copied()
-            .filter(|id| *id != nodes.local_id && !nodes.is_draining(*id))
-            .filter(|id| self.is_within_lag_limit(*id, context))
-            .min_by_key(|id| (nodes.has_alarm(*id), nodes.outdated.contains(id)))?;
-        let leader = self.leader_state.as_mut()?;
-        leader.other_successors.retain(|id| *id != to);
-        leader.successor = Some(to);
-        Some(to)
+        let mut voters = self.members.voters.clone();
+        voters.retain(|id| *id != nodes.local_id && !nodes.is_draining(*id));
+        if leader.successor.is_some() {
+            voters.retain(|id| !leader.is_plan_outdated && leader.eligible_successors.contains(id));
+        }
+        voters.sort_by_key(|id| {
+            let is_planned = leader.successor == Some(*id);
+            (
+                nodes.has_alarm(*id),
+                nodes.outdated.contains(id),
+                !is_planned,
+            )
+        });
+        let candidate = |id| Candidate {
+            id,
+            is_ready: self.is_within_lag_limit(id, context),
+        };
+        voters.into_iter().map(candidate).collect()
+    }
+
+    /// Changes the successor of the planned transfer.
+    pub(crate) fn set_successor(&mut self, to: NodeId) {
+        if let Some(leader) = &mut self.leader_state {
+            debug_assert!(leader.eligible_successors.contains(&to));
+            leader.successor = Some(to);
+        }
     }
 
     /// Chooses the voter that has the longest log, among those that have caught up. Upgraded nodes
@@ -202,7 +226,7 @@ impl<D: Disk> Replica<D> {
         };
         if leader.successor.is_none() {
             leader.successor = Some(to);
-            leader.other_successors.clear();
+            leader.eligible_successors = vec![to];
             leader.is_plan_outdated = false;
             context.events.push(Event::TransferPlanned {
                 leadership: Arc::clone(&leader.leadership),

@@ -14,15 +14,15 @@
 //!
 //! | State | The old leader | After a failure |
 //! |---|---|---|
-//! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
+//! | Offering | asks the successor to reserve memory. | `succession` decides. |
 //! | Copying | serves its clients, and sends the transient messages. | As for Offering. |
-//! | Checking | serves its clients, and waits for silent entry nodes. | As for Offering. |
+//! | Checking | serves its clients, and waits for silent entry nodes. | It stays, unless forced. |
 //! | Closing | admits no clients, and closes those that cannot move. | It stays, unless forced. |
 //! | Detaching | takes the state of its idle MQTT connections. | It stays, unless forced. |
 //! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
 //! | Quiescing | waits for the entry nodes to stop sending input. | A late one is left out. |
 //! | Exported | has closed its log, and waits for the commit. | It stands for election again. |
-//! | Sending | suspends the connections, and sends the handoff. | It transfers, or stands again. |
+//! | Sending | suspends the connections, and sends the handoff. | It stands for election again. |
 //! | Settled | keeps a copy of the handoff until the next promotion. | The copy expires. |
 //!
 //! `outgoing` takes these steps, `transport` carries the handoff, and `promotion` imports it. If
@@ -52,6 +52,7 @@ mod progress;
 mod promotion;
 mod retrieval;
 pub mod status;
+mod succession;
 mod transport;
 
 use std::sync::Arc;

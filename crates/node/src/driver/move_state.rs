@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
-use menzil_cluster::{GroupId, LogPosition};
+use menzil_cluster::{GroupId, LogPosition, NodeId};
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::{ConnectionId, Name};
 use parking_lot::{Mutex, RwLock};
@@ -45,6 +45,7 @@ pub struct MoveState {
     pub(crate) pending_exports: Mutex<BTreeSet<(GroupId, u64)>>,
     /// When and why a move was last cancelled.
     pub(crate) failures: Mutex<BTreeMap<GroupId, MoveFailure>>,
+    pub(crate) failed_attempts: Mutex<BTreeMap<GroupId, FailedAttempts>>,
     pub(crate) forced: Mutex<ForcedMoves>,
     /// For each group, the last term in which this node took over without a handoff although the
     /// previous leader may have had transient messages.
@@ -73,8 +74,17 @@ pub struct CountedLoss {
 pub(crate) struct MoveFailure {
     pub(crate) failed_at: Instant,
     pub(crate) reason: String,
-    /// Whether no further attempt follows at once.
-    pub(crate) is_final: bool,
+}
+
+/// The attempts of one move that have failed after a voter accepted them.
+#[derive(Clone)]
+pub(crate) struct FailedAttempts {
+    pub(crate) first_at: Instant,
+    pub(crate) last_at: Instant,
+    pub(crate) were_forced: bool,
+    pub(crate) counts: BTreeMap<NodeId, u32>,
+    /// The voters that are not asked again, each with the reason.
+    pub(crate) refusals: BTreeMap<NodeId, String>,
 }
 
 /// The moves that proceed even if they lose messages.
@@ -180,6 +190,7 @@ impl MoveState {
             handoffs: Mutex::default(),
             pending_exports: Mutex::default(),
             failures: Mutex::default(),
+            failed_attempts: Mutex::default(),
             loss_terms: Mutex::default(),
             counted_losses: Mutex::default(),
             forced: Mutex::default(),

@@ -6,6 +6,8 @@ import http.client
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 import rawamqp
 import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
@@ -79,6 +81,29 @@ def test_another_node_takes_over_if_the_preferred_one_refuses():
         assert publish_and_count(leader, COUNT) == COUNT
         leader.stop()
         assert cluster.leader() is not preferred and publish_and_count(cluster.leader()) == COUNT
+
+
+@pytest.mark.parametrize("obstacle", ["limit", "drain"])
+def test_a_stopping_leader_waits_for_a_silent_voter_if_the_other_cannot_take_over(obstacle):
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, silent, other = cluster
+        if obstacle == "limit":
+            other.stop()
+            other.start("--set", "cluster_move_bytes_max=100000")
+        else:
+            other.ctl("drain", "--force")
+        cluster.wait_until_replicated()
+        move("/", leader)
+        assert publish_and_count(leader, COUNT) == COUNT
+        start = len(leader.log)
+        with paused([silent]):
+            until(lambda: f"unreachable node={silent.name}" in leader.log[start:], "the silence")
+            leader.process.terminate()
+            until(lambda: "SIGTERM" in leader.log[start:], "the signal")
+            time.sleep(0.5)
+        leader.process.wait(WAIT_SECONDS)
+        assert publish_and_count(silent) == COUNT
+        assert "Tokio" not in leader.log
 
 
 def test_a_burst_during_the_move_of_a_signal_is_paused_and_kept():

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status::MoveStatus;
-use super::{losses, obstacles};
+use super::{losses, obstacles, progress, succession};
 use crate::cluster::state::Cluster;
 use crate::connections::maintenance::Stage;
 use crate::driver::Node;
@@ -32,12 +32,14 @@ const IMPORT_TIMEOUT: Duration = Duration::from_mins(1);
 const IMPORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most virtual hosts that one refusal lists.
 const LISTED_VHOSTS_MAX: usize = 10;
-/// The longest wait while no move runs, because no successor has caught up or is elected.
+/// The longest wait while no move runs, because no successor has caught up or is elected. For
+/// transient messages, [`succession::awaits_voter`] extends it.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the last output of other nodes' clients.
 const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which progress is checked. It does not add to the pause of any client.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const NO_TAKE_OVER: &str = "other nodes did not take over in time";
 
 /// Prepares a drain or a requested stop. Unless it is forced, this fails with the reason if a move
 /// would lose messages. Blocks the thread.
@@ -59,6 +61,7 @@ pub fn begin_hand_over(node: &Node, is_forced: bool) -> Result<(), String> {
         return Err(refusals);
     }
     node.moves.failures.lock().clear();
+    node.moves.failed_attempts.lock().clear();
     node.moves.forced.lock().is_hand_over_forced = is_forced;
     *node.moves.hand_over.lock() = HandOverReport {
         at_risk,
@@ -314,8 +317,15 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
         };
         if is_moving || awaits_election() || (awaits_majority && *has_messages) {
             move_seen_at = Instant::now();
-        } else if !has_handoff && !can_transfer {
-            break;
+        } else if (!has_handoff && !can_transfer) || move_seen_at.elapsed() > SUCCESSOR_TIMEOUT {
+            if succession::awaits_voter(node, cluster, move_seen_at.elapsed()) {
+                // That check locks shards, so it is repeated less often.
+                let _ = timeout(progress::CHECK_INTERVAL, wait_for_running_move(node)).await;
+            } else if has_handoff || can_transfer {
+                return log::warn(NO_TAKE_OVER, &[]);
+            } else {
+                break;
+            }
         }
 
         let led_count = node
@@ -329,14 +339,20 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
             last_progress = progress;
             progressed_at = Instant::now();
         }
-        if progressed_at.elapsed() > MOVES_TIMEOUT || move_seen_at.elapsed() > SUCCESSOR_TIMEOUT {
-            return log::warn("other nodes did not take over in time", &[]);
+        if progressed_at.elapsed() > MOVES_TIMEOUT {
+            return log::warn(NO_TAKE_OVER, &[]);
         }
         sleep(POLL_INTERVAL).await;
     }
 
     if node.keeps_connections() && should_wait() {
         let _ = timeout(TUNNELS_TIMEOUT, wait_for_tunnels(node)).await;
+    }
+}
+
+async fn wait_for_running_move(node: &Node) {
+    while node.moves.running.load(Ordering::Acquire) == 0 {
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -141,24 +141,18 @@ pub(super) fn too_large_reason(node: &Node) -> String {
     )
 }
 
-pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str, is_final: bool) {
+pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {
     let failure = MoveFailure {
         failed_at: Instant::now(),
         reason: reason.to_owned(),
-        is_final,
     };
     let mut failures = node.moves.failures.lock();
     failures.retain(|_, failure| failure.failed_at.elapsed() < RETRY_AFTER);
     failures.insert(group, failure);
 }
 
-pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<MoveFailure> {
-    let failure = node.moves.failures.lock().get(&group).cloned();
-    failure.filter(|failure| failure.failed_at.elapsed() < RETRY_AFTER)
-}
-
 /// Returns the reason of a recent failure after which the move is not tried again at once.
 pub(super) fn final_failure(node: &Node, group: GroupId) -> Option<String> {
-    let failure = recent_failure(node, group)?;
-    failure.is_final.then_some(failure.reason)
+    let failure = node.moves.failures.lock().get(&group).cloned()?;
+    (failure.failed_at.elapsed() < RETRY_AFTER).then_some(failure.reason)
 }

@@ -5,7 +5,6 @@
 //! Invariant: every step ends once it makes no progress, and however the move ends, the engine's
 //! plan is completed or cancelled. The old leader keeps the handoff, in case the successor fails.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,6 +24,7 @@ use super::connections::{StoppedConnections, late_connection_reason};
 use super::idle::{self, IdleClients};
 use super::losses::{self, LossCause, TransientMessages};
 use super::retrieval::PendingExport;
+use super::succession::{self, Next, Search};
 use super::transport::{self, Refusal, Successor};
 use super::{
     connections, encoding, entry_nodes, growth, hand_over, obstacles, progress, promotion,
@@ -36,9 +36,6 @@ use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
 
-/// How long an offer is repeated after failures of its connection.
-const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
-const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
 const COPY_GROWTH_BYTES_MAX: u64 = transport::GROWTH_BYTES_MAX / 2;
@@ -71,8 +68,9 @@ struct Move {
     is_force_requested: bool,
     /// A drain or a stop has caused the move.
     is_for_drain: bool,
-    /// The previous attempt has just failed.
-    is_retry: bool,
+    /// The move was already forced when it was planned.
+    was_forced: bool,
+    search: Search,
     /// The successor, once it has acknowledged the handoff.
     recipient: Option<NodeId>,
 }
@@ -103,13 +101,14 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
     let node = Arc::clone(node);
     let planned = Move {
         node: Arc::clone(&node),
+        search: Search::new(&node, &shard, &plan.leadership, is_forced),
         shard,
         is_for_drain: !plan.is_optional && hand_over::is_draining(cluster),
         plan,
         is_decided: false,
         recipient: None,
         is_force_requested,
-        is_retry: obstacles::recent_failure(&node, group).is_some(),
+        was_forced: is_forced,
     };
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
@@ -130,25 +129,31 @@ impl Move {
         let mut limit_growth = Box::pin(growth::pause_publishers_at_limit(node, shard, is_forced));
 
         // Everything that may refuse the move comes first, while no client is affected.
-        let turn = tokio::select! {
-            turn = self.await_turn(node, cluster) => turn,
+        let found = tokio::select! {
+            found = Box::pin(self.find_successor(node, cluster)) => found,
             never = &mut limit_growth => match never {},
         };
-        let turn = match turn {
-            Ok(turn) => turn,
-            Err(reason) => {
-                return self
-                    .handle_refused_offer(cluster, &Refusal::Refused(reason))
-                    .await;
-            }
+        let (turn, mut successor) = match found {
+            Some(Ok(found)) => found,
+            Some(Err(refusal)) => return self.handle_refused_offer(cluster, &refusal).await,
+            None => return,
         };
         let mut idle = IdleClients::new(&self.node, &self.shard);
+        let prepare = async {
+            let copy = self
+                .copy_messages(cluster, &mut successor, turn.bytes)
+                .await?;
+            let is_ready = self.prepare_pause(cluster, &mut idle, &turn.idle_ids).await;
+            Ok((copy, is_ready))
+        };
         let prepared = tokio::select! {
-            prepared = self.prepare(cluster, turn.bytes, idle.detach(&turn.idle_ids)) => prepared,
+            prepared = prepare => prepared,
             never = limit_growth => match never {},
         };
-        let Some((successor, copy)) = prepared else {
-            return;
+        let copy = match prepared {
+            Ok((copy, true)) => copy,
+            Ok((_, false)) => return,
+            Err(refusal) => return self.handle_send_failure(cluster, &refusal),
         };
         let local_copy = self.hand_off(node, cluster, successor, copy, idle).await;
 
@@ -169,7 +174,7 @@ impl Move {
         };
         // The attempt after a failed send continues a move that has fitted at its start.
         let group = self.plan.leadership.group;
-        let follows_failed_send = self.is_retry && obstacles::final_failure(node, group).is_none();
+        let follows_failed_send = succession::has_failed_attempt(node, group);
         let was_forced = self.is_forced();
         let has_fitted = &self.shard.has_forced_move_fitted;
         if was_forced && (follows_failed_send || estimate(0).await.is_ok()) {
@@ -195,95 +200,64 @@ impl Move {
         })
     }
 
-    /// Takes the steps before the pause. Returns `None` if the move has ended.
-    async fn prepare(
+    /// Returns the move's turn and the voter that has accepted, or the reason why there can be no
+    /// handoff. Returns `None` if the plan must be cancelled.
+    async fn find_successor<'a>(
         &mut self,
+        node: &'a Node,
         cluster: &Cluster,
-        bytes: u64,
-        detach_idle_clients: impl Future<Output = bool>,
-    ) -> Option<(Successor, Option<HandoffCopy>)> {
-        let mut successor = match self.find_successor(cluster, bytes).await? {
-            Ok(successor) => successor,
-            Err(refusal) => {
-                self.handle_refused_offer(cluster, &refusal).await;
-                return None;
+    ) -> Option<Result<(Turn<'a>, Successor), Refusal>> {
+        let needs_drain = self.is_for_drain && !self.is_force_requested;
+        // A plan that a signal or a forced drain has overtaken may exclude voters that would accept.
+        let may_discard = self.is_force_requested || (self.was_forced && !self.plan.is_optional);
+        let is_wanted = || {
+            if losses::are_all_forced(node) {
+                may_discard
+            } else {
+                !needs_drain || hand_over::is_draining(cluster)
             }
         };
-        let copy = match self.copy_messages(cluster, &mut successor, bytes).await {
-            Ok(copy) => copy,
-            Err(refusal @ Refusal::Failed(_)) if !self.is_retry => {
-                let decision = self.handle_send_failure(cluster, &refusal, None);
-                self.apply_decision(cluster, decision);
-                return None;
+        let (to, answer) = loop {
+            let turn = match self.await_turn(node, cluster).await {
+                Ok(turn) => turn,
+                Err(reason) => return Some(Err(Refusal::Refused(reason))),
+            };
+            if let Some((to, successor)) = self.search.run_round(node, cluster, turn.bytes).await {
+                break (to, Ok((turn, successor)));
             }
-            Err(refusal) => {
-                self.handle_refused_offer(cluster, &refusal).await;
-                return None;
+            // Other virtual hosts can move during the wait.
+            drop(turn);
+            match self.search.wait(cluster, is_wanted).await {
+                Next::Round => {}
+                Next::Cancel => return None,
+                Next::GiveUp(to) => break (to, Err(self.search.take_answer(to))),
             }
         };
+        self.plan.to = to;
+        cluster.engine().set_successor(&self.plan.leadership, to);
+        self.should_continue(cluster).then_some(answer)
+    }
+
+    /// Takes the steps between the copy and the pause. Returns false if the attempt has ended.
+    async fn prepare_pause(
+        &self,
+        cluster: &Cluster,
+        idle: &mut IdleClients,
+        idle_ids: &[ConnectionId],
+    ) -> bool {
         let is_ready = self.should_continue(cluster)
             && self.finish_input(cluster, ConnectionHandle::can_move).await;
-        if is_ready && !detach_idle_clients.await && !self.is_forced() {
+        if is_ready && !idle.detach(idle_ids).await && !self.is_forced() {
             self.give_up(cluster, LATE_IDLE_CLIENT);
-            return None;
+            return false;
         }
-        is_ready.then_some((successor, copy))
+        is_ready
     }
 
     /// Whether the successor can still take over, and the drain that needs it is not cancelled.
     fn should_continue(&self, cluster: &Cluster) -> bool {
         let is_revived = self.is_for_drain && !self.is_forced() && !hand_over::is_draining(cluster);
         !is_revived && cluster.engine().confirm_transfer(&self.plan.leadership)
-    }
-
-    /// Repeats [`Move::offer`] with other voters until one accepts and reaches the entry nodes.
-    /// Otherwise, it returns the last voter's answer. A forced move keeps the first acceptance,
-    /// because a later refusal would lose its messages.
-    async fn find_successor(
-        &mut self,
-        cluster: &Cluster,
-        bytes: u64,
-    ) -> Option<Result<Successor, Refusal>> {
-        let group = self.plan.leadership.group;
-        loop {
-            let answer = self.offer(cluster, bytes).await?;
-            if answer.is_ok()
-                && (!entry_nodes::is_cut_off(cluster, &self.shard, group, self.plan.to).await
-                    || self.is_forced())
-            {
-                return Some(answer);
-            }
-            let Some(to) = cluster.engine().replace_successor(&self.plan.leadership) else {
-                return Some(answer);
-            };
-            self.plan.to = to;
-        }
-    }
-
-    /// Asks the successor to accept a handoff of `bytes`, and retries after I/O failures. Returns
-    /// the connection or the refusal, or `None` if the successor can no longer take over.
-    async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
-        let Plan { leadership, to, .. } = &self.plan;
-        let deadline = Instant::now() + OFFER_TIMEOUT;
-        let is_confirmed = || self.should_continue(cluster);
-        while is_confirmed() {
-            let connect = Box::pin(Successor::connect(
-                &self.node,
-                cluster,
-                *to,
-                leadership.group,
-                leadership.raft_term(),
-                bytes,
-            ));
-            let connect = async { Some(connect.await) };
-            match cluster.while_alive(*to, connect).await? {
-                Err(Refusal::Failed(_)) if Instant::now() < deadline => {
-                    sleep(OFFER_RETRY_AFTER).await;
-                }
-                answer => return is_confirmed().then_some(answer),
-            }
-        }
-        None
     }
 
     /// Sends the transient messages while the clients continue. Returns `None` if the successor
@@ -298,14 +272,15 @@ impl Move {
             return Ok(None);
         }
         let mut copy = HandoffCopy::new(estimated_bytes + COPY_GROWTH_BYTES_MAX);
-        while !self.plan.leadership.has_ended() {
+        let is_successor_draining = || cluster.engine().is_draining(self.plan.to);
+        while !self.plan.leadership.has_ended() && !is_successor_draining() {
             let encode = move |node: &Node, shard: &ShardDriver| {
                 encoding::encode_part(node, shard, &mut copy).map(|part| (part, copy))
             };
             let part;
             (part, copy) = self.try_blocking(encode).await.map_err(Refusal::Refused)?;
             let Some(part) = part else { break };
-            self.while_successor_lives(cluster, successor.send(&self.node, &[&part]))
+            succession::while_alive(cluster, self.plan.to, successor.send(&self.node, &[&part]))
                 .await?;
         }
         Ok(Some(copy))
@@ -504,7 +479,6 @@ impl Move {
             .map(|(id, paused)| (*id, paused.client))
             .collect();
 
-        let at_risk = self.count_if_forced().await;
         self.wait_for_majority(cluster).await;
 
         // Export: this closes the log, so the leadership cannot continue afterwards.
@@ -568,14 +542,13 @@ impl Move {
         let size = bytes.len() + encoded_clients.len();
         let remainder = bytes.slice(copied_bytes..);
         let send = successor.finish(node, &remainder, &encoded_clients);
-        let sent = self.while_successor_lives(cluster, send).await;
+        let sent = succession::while_alive(cluster, self.plan.to, send).await;
         self.recipient = sent.is_ok().then_some(self.plan.to);
 
-        let decision = match &sent {
-            Ok(()) => Decision::Transfer,
-            Err(refusal) => self.handle_send_failure(cluster, refusal, at_risk),
-        };
-        if self.apply_decision(cluster, decision) && sent.is_ok() {
+        if let Err(refusal) = &sent {
+            self.handle_send_failure(cluster, refusal);
+        } else if self.apply_decision(cluster, Decision::Transfer) {
+            succession::forget_attempts(node, self.plan.leadership.group);
             self.report_success(cluster, moved_count, requested_count, size, started_at);
         }
         spawn_blocking(move || old_shard.discard());
@@ -590,15 +563,6 @@ impl Move {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             self.sync_log().await;
         }
-    }
-
-    /// Counts the messages that a forced move loses if its handoff fails.
-    async fn count_if_forced(&self) -> Option<TransientMessages> {
-        if !self.is_forced() {
-            return None;
-        }
-        self.run_blocking(|_, shard| TransientMessages::count(shard))
-            .await?
     }
 
     /// Encodes the export, and stores it at once, because this node can be deposed and elected
@@ -633,17 +597,6 @@ impl Move {
         is_committed()
     }
 
-    /// Runs `send`, and fails as soon as the successor counts as down.
-    async fn while_successor_lives(
-        &self,
-        cluster: &Cluster,
-        send: impl Future<Output = Result<(), Refusal>>,
-    ) -> Result<(), Refusal> {
-        let send = Box::pin(async { Some(send.await) });
-        let sent = cluster.while_alive(self.plan.to, send).await;
-        sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
-    }
-
     /// Completes or cancels the engine's plan. Returns whether the successor was asked to lead.
     fn apply_decision(&mut self, cluster: &Cluster, decision: Decision) -> bool {
         debug_assert!(!self.is_decided, "a move is settled twice");
@@ -655,31 +608,13 @@ impl Move {
         cluster.engine().complete_transfer(&self.plan.leadership)
     }
 
-    /// Reports that the handoff was not delivered, and decides whether to transfer regardless.
-    fn handle_send_failure(
-        &self,
-        cluster: &Cluster,
-        refusal: &Refusal,
-        at_risk: Option<TransientMessages>,
-    ) -> Decision {
-        let reason = refusal.to_string();
-        if matches!(refusal, Refusal::Failed(_)) && !self.is_retry {
-            // This node still has everything, so it stays the leader for one more attempt.
-            let is_final = false;
-            obstacles::record_failure(&self.node, self.plan.leadership.group, &reason, is_final);
-            self.report_failure(cluster, LEADER_STAYS, &reason);
-            Decision::Stay
-        } else if self.is_forced() {
-            let reason = match at_risk {
-                Some(lost) => format!("{reason}; this loses {lost}"),
-                None => reason,
-            };
-            self.report_failure(cluster, LOSSY_TRANSFER, &reason);
-            Decision::Transfer
-        } else {
-            self.give_up(cluster, &reason);
-            Decision::Stay
-        }
+    /// Ends an attempt whose handoff was not delivered. This node still has everything, so it stays
+    /// the leader for the next attempt.
+    fn handle_send_failure(&mut self, cluster: &Cluster, refusal: &Refusal) {
+        self.search
+            .record_failure(&self.node, self.plan.to, refusal);
+        self.report_failure(cluster, LEADER_STAYS, &refusal.to_string());
+        self.apply_decision(cluster, Decision::Stay);
     }
 
     /// Whether the leadership moves even if that loses messages.
@@ -689,8 +624,8 @@ impl Move {
 
     /// Reports that the leader stays, and cancels the drain or stop that needs this move.
     fn give_up(&self, cluster: &Cluster, reason: &str) {
-        let is_final = true;
-        obstacles::record_failure(&self.node, self.plan.leadership.group, reason, is_final);
+        obstacles::record_failure(&self.node, self.plan.leadership.group, reason);
+        succession::forget_attempts(&self.node, self.plan.leadership.group);
         self.report_failure(cluster, LEADER_STAYS, reason);
         let reason = format!("vhost '{}' cannot move: {reason}", self.shard.name);
         hand_over::cancel(&self.node, cluster, &reason);
@@ -698,6 +633,7 @@ impl Move {
 
     /// Reports a transfer without a handoff.
     fn report_transfer(&self, cluster: &Cluster, lost: Option<TransientMessages>, reason: &str) {
+        succession::forget_attempts(&self.node, self.plan.leadership.group);
         if let Some(lost) = lost {
             losses::report_total_loss(&self.node, &self.shard, self.plan.leadership.term, lost);
             let reason = format!("{reason}; this loses {lost}");
