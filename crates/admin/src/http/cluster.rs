@@ -5,6 +5,7 @@ pub(crate) mod delegate;
 pub(crate) mod dispatch;
 pub(crate) mod join_tokens;
 pub(crate) mod quorum_status;
+mod transfer_polls;
 
 use super::prelude::*;
 use crate::cluster_status::{ClusterStatus, Report};

@@ -99,6 +99,21 @@ def test_a_close_does_not_overlook_a_connection_between_two_leaders(monkeypatch,
         conn.expect_connection_close(320, "Closed via management", timeout=WAIT)
 
 
+def test_the_polls_of_a_move_leave_one_audit_record(monkeypatch, tmp_path):
+    if EXPORT_DELAYED.encode() not in Path(binary()).read_bytes():
+        pytest.skip("only a debug build can delay an export")
+    delay = tmp_path / "delay"
+    monkeypatch.setenv("MENZIL_TEST_SLOW_EXPORTS", str(delay))
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, successor = cluster.leader(), cluster.followers()[0]
+        delay.touch()
+        for _ in range(3):
+            assert not leader.api("POST", "cluster/transfers", {"vhost": "/", "node": successor.name})["moved"]
+        delay.unlink()
+        until(lambda: [one["action"] for one in leader.api("GET", "audit")].count("cluster.transfer.requested") == 1,
+              "a single record")
+
+
 @pytest.mark.parametrize("is_noticed", [False, True])
 def test_a_majority_that_is_lost_just_before_the_export_closes_no_direct_client(monkeypatch, tmp_path, is_noticed):
     if EXPORT_DELAYED.encode() not in Path(binary()).read_bytes():

@@ -5,14 +5,17 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_node::cluster::moves::status::MoveStatus;
 use menzil_node::cluster::operations::FORCE_ADVICE;
+use menzil_node::cluster::operations::quorum::QuorumAtRisk;
 use menzil_node::cluster::operations::reachability::Reachability;
 use menzil_node::cluster::operations::rebalance::{self, RebalanceReport, StepOutcome};
 use menzil_node::cluster::operations::recovery;
 use menzil_node::cluster::operations::removal::{self, Progress};
 use menzil_node::cluster::state::Cluster;
 
+use super::transfer_polls::TransferRequest;
 use crate::cluster_status::vhost_status;
 use crate::http::prelude::*;
+use crate::http::response::error::NoEffect;
 
 /// The pause between the steps of a rebalance that runs in the background.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
@@ -249,6 +252,7 @@ pub(crate) struct LeaderTransfer {
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/transfers", tag = "service", request_body = LeaderTransfer))]
 pub(crate) async fn transfer_leader(
     State(node): State<Arc<Node>>,
+    caller: Caller,
     Body(body): Body<LeaderTransfer>,
 ) -> Reply {
     let moves = MoveStatus::query(&node, cluster_of(&node)?).await;
@@ -264,12 +268,24 @@ pub(crate) async fn transfer_leader(
             .into_iter()
             .find(|peer| peer.name == *name && status.members.contains(name));
         let respond = |moved: bool| ok(&with_move_status(json!({ "moved": moved }), &node, &moves));
+        let respond_to_poll = || -> Reply {
+            let mut response = respond(false)?;
+            response.extensions_mut().insert(NoEffect);
+            Ok(response)
+        };
         if is_moved {
-            return respond(!target.is_some_and(|peer| moves.is_starting(peer.id, group)));
+            let is_starting = target.is_some_and(|peer| moves.is_starting(peer.id, group));
+            return if is_starting {
+                respond_to_poll()
+            } else {
+                respond(true)
+            };
         }
 
         if let Some(target) = target {
             let is_forced = body.force.unwrap_or_default();
+            let current_term = || cluster.view().claims.get(&group).map(|claim| claim.term);
+            let term = current_term();
             let is_moving = rebalance::move_leader(&node, cluster, group, target.id, is_forced)
                 .map_err(|error| {
                     let reason =
@@ -277,7 +293,18 @@ pub(crate) async fn transfer_leader(
                     ApiError::new(StatusCode::CONFLICT, "not_movable", reason)
                 })?;
             if is_moving {
-                return respond(false);
+                let request = TransferRequest {
+                    user: caller.identity.name.clone(),
+                    group,
+                    to: target.id,
+                    is_forced,
+                };
+                let is_poll = request.note(term.or_else(current_term));
+                return if is_poll {
+                    respond_to_poll()
+                } else {
+                    respond(false)
+                };
             }
             return Err(ApiError::bad_request(format_args!(
                 "the leader of vhost {:?} does not move to {name}, because that node is \
@@ -321,6 +348,6 @@ pub(crate) fn refusal_text(reason: &str) -> String {
 }
 
 /// Returns the 409 for an unforced drain or stop that would break a quorum.
-pub(crate) fn quorum_critical_error(reason: String) -> ApiError {
+pub(crate) fn quorum_critical_error(reason: QuorumAtRisk) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "quorum_critical", reason)
 }

@@ -3,6 +3,7 @@
 //! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
 //! members, users and permissions.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::{GroupId, NodeId};
@@ -15,13 +16,34 @@ use crate::driver::Node;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Fails, with the reason, if a group would lose its quorum without this node.
-pub async fn check_can_stop(node: &Node) -> Result<(), String> {
+/// The refusal to stop or drain a node on which a quorum depends.
+#[derive(Debug)]
+pub struct QuorumAtRisk {
+    action: &'static str,
+    node_name: String,
+    groups: String,
+    remedy: &'static str,
+}
+
+impl fmt::Display for QuorumAtRisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} {} would lose the quorum of {}: {}, or use --force",
+            self.action, self.node_name, self.groups, self.remedy
+        )
+    }
+}
+
+impl std::error::Error for QuorumAtRisk {}
+
+/// Fails if a group would lose its quorum without this node.
+pub async fn check_can_stop(node: &Node) -> Result<(), QuorumAtRisk> {
     check_quorums(node, "stopping", |_, _| false).await
 }
 
 /// Repeats [`check_can_stop`] after the leaders have moved. If that fails, the node can lead again.
-pub async fn confirm_stop(node: &Node) -> Result<(), String> {
+pub async fn confirm_stop(node: &Node) -> Result<(), QuorumAtRisk> {
     let started_at = Instant::now();
     while let Err(reason) = check_can_stop(node).await {
         if started_at.elapsed() >= CATCH_UP_TIMEOUT {
@@ -38,7 +60,7 @@ pub async fn confirm_stop(node: &Node) -> Result<(), String> {
 }
 
 /// As [`check_can_stop`], but counts other drained nodes as stopped, which they are about to be.
-pub async fn check_can_drain(node: &Node) -> Result<(), String> {
+pub async fn check_can_drain(node: &Node) -> Result<(), QuorumAtRisk> {
     check_quorums(node, "draining", Reachability::is_draining).await
 }
 
@@ -46,9 +68,9 @@ pub async fn check_can_drain(node: &Node) -> Result<(), String> {
 /// `action` is the verb for the error message.
 async fn check_quorums(
     node: &Node,
-    action: &str,
+    action: &'static str,
     is_absent: fn(&Reachability, NodeId) -> bool,
-) -> Result<(), String> {
+) -> Result<(), QuorumAtRisk> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
@@ -101,8 +123,10 @@ async fn check_quorums(
         "start the other nodes or repair the network to them, and run `menzil ctl \
          await_online_quorum_plus_one`"
     };
-    Err(format!(
-        "{action} {} would lose the quorum of {groups}: {remedy}, or use --force",
-        cluster.peers.me().name
-    ))
+    Err(QuorumAtRisk {
+        action,
+        node_name: cluster.peers.me().name.clone(),
+        groups,
+        remedy,
+    })
 }
