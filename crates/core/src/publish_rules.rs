@@ -127,8 +127,9 @@ pub(crate) fn confirm_commit_index(record: u64, original: u64) -> u64 {
 }
 
 /// Returns the journal index that must be committed before a message is delivered without being
-/// enqueued. `record` is the index of the message's own record. `watermark_record` is the index of
-/// the record that flags it as possibly delivered, or 0 if it needs none.
+/// enqueued. `record` is the index of the message's own record, or a later one for which its queue
+/// waits. `watermark_record` is the index of the record that flags it as possibly delivered, or 0
+/// if it needs none.
 #[inline]
 pub(crate) fn delivery_commit_index(
     record: u64,

@@ -43,7 +43,7 @@ impl DeliveryCommitWait {
     }
 
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
-    /// entries that refer to already stored messages.
+    /// entries that refer to already stored messages, or took entries back from a client.
     pub(crate) fn wait_for_enqueue_commit(&mut self, index: u64) {
         // The index is stored as for a transient entry, because every delivery of a replicated
         // shard waits for that field.

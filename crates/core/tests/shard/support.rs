@@ -574,7 +574,7 @@ impl World {
         self.publish_request("", queue, body, false, &durable)
     }
 
-    fn publish_request(
+    pub(crate) fn publish_request(
         &self,
         exchange: &str,
         routing_key: &str,

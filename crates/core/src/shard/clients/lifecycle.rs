@@ -158,6 +158,7 @@ impl Shard {
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
         // The hold must exist before the consumers are removed, which could auto-delete the queue.
         self.hold_link_source(key, cx.log);
+        self.fence_held_queues(cx.log, key);
         let nacks_on_close = self.clients.nacks_on_close(key);
         for consumer in consumers {
             self.remove_consumer(cx, consumer);

@@ -279,8 +279,9 @@ impl Dispatcher<'_> {
             NO_COMMIT_WAIT
         };
 
+        let queue_index = queue.commit_wait.commit_index_for_transient();
         let after = rules::delivery_commit_index(
-            incoming.origin.index,
+            incoming.origin.index.max(queue_index),
             watermark_index,
             self.queues.is_replicated,
         );

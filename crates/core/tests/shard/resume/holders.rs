@@ -1,8 +1,8 @@
 //! Queues with a single active consumer or message groups, whose consumer holds a delivery in a crash.
 
-use menzil_core::Request;
 use menzil_core::resume::{ClientState, RelayNotice};
-use menzil_model::{ConnectionId, Value};
+use menzil_core::{Command, Effect, Request};
+use menzil_model::{ConnectionId, Properties, Value};
 
 use super::{abandon, describe, fail_over, leader, register, resume};
 use crate::support::{Seen, World, arguments, delivered, key, name, seen};
@@ -38,15 +38,21 @@ fn cancel(world: &mut World, tag: &str) -> Vec<Seen> {
     )
 }
 
-fn crash_after(argument: (&str, Value<'_>), take: fn(&mut World)) -> (World, ClientState) {
+/// A leader on which client 1 holds a message, and client 2 waits for it.
+fn leader_with_holder(queue_arguments: &[(&str, Value<'_>)], take: fn(&mut World)) -> World {
     let mut world = leader();
     world.connect(2);
     register(&mut world, 2);
     world.open(key(2, 1));
-    world.declare_with("q", true, arguments(&[argument]));
+    world.declare_with("q", true, arguments(queue_arguments));
     world.publish("", "q", "a");
     take(&mut world);
     world.consume(key(2, 1), "q", "other");
+    world
+}
+
+fn crash_after(argument: (&str, Value<'_>), take: fn(&mut World)) -> (World, ClientState) {
+    let mut world = leader_with_holder(&[argument], take);
     let [holder, other] = [1, 2].map(|number| describe(&world, number));
     fail_over(&mut world);
     assert_eq!(resume(&mut world, 2, &other, true), []);
@@ -166,4 +172,78 @@ fn a_holder_without_a_consumer_is_closed_only_if_another_channel_waits() {
             .consume(key(2, 1), "q", "other")
             .contains(&delivered(1, "a", true))
     );
+}
+
+/// Whether the redelivery that `event` causes waits for a commit. A leader that was replaced can
+/// commit nothing, so it sends only a redelivery that does not wait.
+fn redelivery_waits(world: &mut World, event: impl Fn(&mut World) -> Vec<Effect>) -> bool {
+    let committed = world.log.records.len() as u64;
+    let mut effects = event(world);
+    effects.retain(|effect| matches!(effect, Effect::Channel { to, .. } if *to == key(2, 1)));
+    assert_eq!(seen(&effects), [delivered(1, "a", true)]);
+    matches!(effects[0], Effect::Channel { after, .. } if after > committed)
+}
+
+/// What the old leader sees when client 1 resumes on a new one.
+fn lose_tunnel(world: &mut World) -> Vec<Effect> {
+    let connection = ConnectionId(1);
+    world.shard.interrupt(connection);
+    world.execute(Command::ConnectionClosed { connection })
+}
+
+#[test]
+fn a_replaced_leader_does_not_redeliver_what_a_resumed_client_holds() {
+    let quorum = ("x-queue-type", Value::LongString(b"quorum"));
+    for arguments in [&[SINGLE_ACTIVE, quorum][..], &[SINGLE_ACTIVE], &[GROUPS]] {
+        let mut world = leader_with_holder(arguments, consume);
+        assert!(redelivery_waits(&mut world, lose_tunnel));
+    }
+    for take in [get, consume_and_cancel] {
+        let mut world = leader_with_holder(&[SINGLE_ACTIVE], take);
+        assert!(redelivery_waits(&mut world, lose_tunnel));
+    }
+    let mut unordered = leader_with_holder(&[], consume);
+    assert!(!redelivery_waits(&mut unordered, lose_tunnel));
+}
+
+#[test]
+fn a_replaced_leader_does_not_redeliver_after_a_consumer_timeout() {
+    let timeout = ("x-consumer-timeout", Value::I64(60_000));
+    for take in [consume, get] {
+        let mut world = leader_with_holder(&[SINGLE_ACTIVE, timeout], take);
+        assert!(redelivery_waits(&mut world, |world| world.pass_time(120_000)));
+    }
+}
+
+#[test]
+fn a_replaced_leader_does_not_redeliver_what_is_held_from_an_earlier_crash() {
+    for take in [consume, get, consume_and_cancel] {
+        let (mut world, holder) = crash_after(GROUPS, take);
+        resume(&mut world, 1, &holder, true);
+        assert!(redelivery_waits(&mut world, lose_tunnel));
+    }
+}
+
+#[test]
+fn a_redelivery_waits_until_an_abandoned_holder_cannot_resume() {
+    for argument in [SINGLE_ACTIVE, GROUPS] {
+        let (mut world, _) = crash_with_holder(argument);
+        assert!(redelivery_waits(&mut world, |world| abandon(world, 1)));
+    }
+}
+
+#[test]
+fn a_replaced_leader_does_not_pass_new_transient_messages_to_the_next_consumer() {
+    let mut world = leader_with_holder(&[SINGLE_ACTIVE], consume);
+    world.ack(key(1, 1), 1);
+    let committed = world.log.records.len() as u64;
+    lose_tunnel(&mut world);
+    // The later publishes use the cached route.
+    for _ in 0..3 {
+        let effects = world.execute(Command::Request {
+            channel: key(2, 1),
+            request: world.publish_request("", "q", "b", false, &Properties::default()),
+        });
+        assert!(matches!(effects[..], [Effect::Channel { after, .. }] if after > committed));
+    }
 }

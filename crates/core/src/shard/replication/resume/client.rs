@@ -143,10 +143,9 @@ impl Shard {
         state
     }
 
-    /// Lists the ordered queues from which the channel holds a delivery that has no consumer.
-    fn describe_held_queues(&self, channel: &Channel) -> Vec<Name> {
+    pub(super) fn queues_held_without_consumer(&self, channel: &Channel) -> BTreeSet<QueueId> {
         let consumers = &self.clients.consumers;
-        let ids: BTreeSet<QueueId> = channel
+        channel
             .deliveries
             .iter()
             .filter(|delivery| {
@@ -155,8 +154,13 @@ impl Shard {
                     .is_none_or(|recipient| !consumers.contains_key(&recipient.consumer))
             })
             .map(|delivery| delivery.queue)
-            .collect();
-        ids.iter()
+            .collect()
+    }
+
+    /// Lists the ordered queues from which the channel holds a delivery that has no consumer.
+    fn describe_held_queues(&self, channel: &Channel) -> Vec<Name> {
+        self.queues_held_without_consumer(channel)
+            .iter()
             .filter_map(|id| self.queues.by_id.get(id))
             .filter(|queue| queue.consumers.is_ordered())
             .map(|queue| queue.definition.name.clone())

@@ -49,6 +49,12 @@ struct Holder {
 }
 
 impl OrderedQueues {
+    /// Lists the queues in which a channel has a holder.
+    pub(super) fn held_by(&self, key: ChannelKey) -> impl Iterator<Item = QueueId> {
+        let holders = self.holders.get(&key).into_iter().flatten();
+        holders.map(|holder| holder.queue)
+    }
+
     /// Returns whether a channel may use `basic.get` on a queue, and notes the holders that prevent it.
     pub(crate) fn admit_get(&mut self, key: ChannelKey, queue: QueueId) -> bool {
         let mut is_admitted = !self.awaiting_clients.contains(&queue);
@@ -84,9 +90,12 @@ impl Shard {
         if self.resumption.has_pending_amqp_clients() {
             return;
         }
+        // Until this index is committed, an abandoned holder could resume on a later leader.
+        let closed_index = self.resumption.closed_index();
         for id in std::mem::take(&mut self.resumption.ordered_queues.awaiting_clients) {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.consumers.set_awaits_clients(false);
+                queue.commit_wait.wait_for_enqueue_commit(closed_index);
                 self.queues.schedule_queue(id);
             }
         }

@@ -33,6 +33,7 @@
 mod bindings;
 mod change;
 mod client;
+mod fence;
 mod holders;
 mod progress;
 mod promotion;
