@@ -578,6 +578,25 @@ fn bindings_that_await_cleanup_are_in_no_route_checkpoint_or_recovery() {
     }
 }
 
+#[test]
+fn an_unacknowledged_entry_between_pages_keeps_its_place_in_a_checkpoint() {
+    let bodies = ["1", "2", "3", "4", "5", "6", "7"].map(String::from);
+    let mut world = World::with(ShardSettings {
+        index_page_entries: 1,
+        ..ShardSettings::default()
+    });
+    world.declare_with("q", true, Table::empty());
+    world.fill("", "q", &bodies);
+    for _ in 0..4 {
+        world.get("q");
+    }
+    for tag in 1..=3 {
+        world.requeue(key(1, 1), tag);
+    }
+    world.restart_from_checkpoint();
+    assert_eq!(world.drain("q"), bodies);
+}
+
 fn delete(world: &mut World, queue: u8) -> Vec<Seen> {
     world.request(
         key(1, 1),
@@ -605,7 +624,19 @@ fn expanded(facts: &[Fact]) -> Vec<Known> {
         }
         other => vec![Known::Fact(other.clone())],
     };
-    facts.iter().flat_map(each).collect()
+    let mut known: Vec<_> = facts.iter().flat_map(each).collect();
+    // An unacknowledged entry between two pages is written after them, and recovery sorts it in.
+    let are_of_one_queue = |left: &Known, right: &Known| match (left, right) {
+        (Known::Entry(left, _), Known::Entry(right, _)) => left == right,
+        _ => false,
+    };
+    for entries in known.chunk_by_mut(are_of_one_queue) {
+        entries.sort_by_key(|known| match known {
+            Known::Entry(_, entry) => Some(entry.sequence),
+            Known::Fact(_) => None,
+        });
+    }
+    known
 }
 
 /// Asserts equality and reports the first facts that differ.
