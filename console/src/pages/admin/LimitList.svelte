@@ -63,7 +63,7 @@
     ...Object.entries(LIMITS[kind]).map(([name, title]) => ({
       title,
       sort: `value.${name}`,
-      value: (row: Row) => usage(useOf(ownerOf(row))[name], row.value[name]),
+      value: (row: Row) => usage(name, useOf(ownerOf(row))[name], row.value[name]),
       tone: (row: Row) => usageTone(useOf(ownerOf(row))[name], row.value[name]),
     })),
     { title: '', cell: buttons, hidden: !mayChange },

@@ -26,7 +26,7 @@
   </div>
   {#if page}
     <Details
-      items={Object.entries(LIMITS[kind]).map(([name, title]) => [title, usage(useOf(owner)[name], value[name])])}
+      items={Object.entries(LIMITS[kind]).map(([name, title]) => [title, usage(name, useOf(owner)[name], value[name])])}
     />
   {/if}
 </section>

@@ -2,7 +2,7 @@
 
 import { api, session } from '../../api';
 import { stream } from '../../api/stream.svelte';
-import { count } from '../../lib/format';
+import { bytes, count } from '../../lib/format';
 import { pageOf, requested } from './request.svelte';
 
 export type Kind = 'vhost' | 'user';
@@ -16,12 +16,19 @@ export const LIMITS = {
 
 const REFRESH_MS = 10_000;
 
+/** Only administrators may read a single virtual host. */
+async function quotaUseOf(vhost: string): Promise<number | undefined> {
+  if (!session.has('administrator')) return undefined;
+  const found = await api.get('/api/vhosts/{vhost}', { vhost, columns: 'name,quota_used_bytes' });
+  return found.quota_used_bytes ?? undefined;
+}
+
 async function useOf(kind: Kind, owner: string): Promise<Amounts> {
   if (kind === 'vhost') {
     const { object_totals: totals } = await api.get('/api/overview', { vhost: owner, columns: 'object_totals' });
     // Other users see only their own connections.
     const connections = session.has('monitoring') ? totals.connections : undefined;
-    return { 'max-connections': connections, 'max-queues': totals.queues };
+    return { 'max-connections': connections, 'max-queues': totals.queues, 'max-bytes': await quotaUseOf(owner) };
   }
   const query = { user: owner, page: 1, page_size: 500, columns: 'channels' };
   const page = pageOf(await api.get('/api/connections/username/{user}', query));
@@ -48,9 +55,10 @@ export function polledUse(kind: () => Kind, owners: () => string[]): (owner: str
 }
 
 /** Such as "3 of 10". A negative limit means none. */
-export function usage(used: number | undefined, limit = -1): string {
-  if (used === undefined) return limit < 0 ? 'No limit' : `At most ${count(limit)}`;
-  return limit < 0 ? `${count(used)} in use, no limit` : `${count(used)} of ${count(limit)}`;
+export function usage(name: string, used: number | undefined, limit = -1): string {
+  const format = name === 'max-bytes' ? bytes : count;
+  if (used === undefined) return limit < 0 ? 'No limit' : `At most ${format(limit)}`;
+  return limit < 0 ? `${format(used)} in use, no limit` : `${format(used)} of ${format(limit)}`;
 }
 
 export function usageTone(used: number | undefined, limit = -1): 'lost' | 'warn' | undefined {

@@ -63,6 +63,11 @@ pub(crate) async fn show(request: ReadRequest) -> Reply {
 fn with_statistics(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
     let mut object = catalog_fields(node, &shard.name);
     rates.add_vhost_fields(&mut object, shard);
+    if let Some(quota) = shard.block_report().quota
+        && let Some(fields) = object.as_object_mut()
+    {
+        fields.insert("quota_used_bytes".to_owned(), quota.used_bytes.into());
+    }
     object
 }
 

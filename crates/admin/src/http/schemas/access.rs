@@ -46,6 +46,8 @@ pub(crate) struct VirtualHost {
     metadata: VirtualHostMetadata,
     tracing: bool,
     cluster_state: BTreeMap<String, String>,
+    /// The bytes that count against the limit `max-bytes`, if the virtual host has one.
+    quota_used_bytes: Option<u64>,
     #[serde(flatten)]
     lengths: QueueLengths,
     message_stats: Option<MessageStats>,
