@@ -90,6 +90,10 @@ async fn answer(node: Arc<Node>, entry_node: NodeId, request: Request) -> Option
 async fn list_dropped(node: &Node, entry_node: NodeId, request: Request) -> Option<Vec<u64>> {
     let driver = node.shards.get_by_group(GroupId(request.group))?;
     let leadership = driver.commit_progress.leadership()?;
+    // The restoration tells an idle client why it was closed, such as after a takeover.
+    if driver.detached_count() > 0 {
+        return None;
+    }
     let mut numbers: Vec<u64> = request
         .clients
         .iter()

@@ -1,5 +1,6 @@
 """Idle MQTT clients, which leave the old leader first and reach the new one last, miss nothing meanwhile."""
 
+import select
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import quote
@@ -85,6 +86,8 @@ def test_a_takeover_a_flood_and_a_second_move_during_the_restoration(scene, read
         writer.publish("own/0", payload, 0)
     scene.mqtt(scene.third, **LOGIN).subscribe(("other", 1))
     assert queued() == accepted
+    # The entry node asks the leader about its waiting clients meanwhile, which must close none.
+    assert not select.select([replaced.sock], [], [], 2.5)[0]
 
     with ThreadPoolExecutor() as pool:
         moving = pool.submit(scene.move, scene.leader)
