@@ -241,7 +241,11 @@ fn publishes_that_pass_a_block_are_throttled_more_as_the_backlog_grows() {
         feed(&mut world, "flood", 31);
     }
     assert_eq!(charge_factor(&mut world, "other"), 0);
-    take(&mut world, "flood", 96);
+    let purge = Request::QueuePurge {
+        queue: name("flood"),
+        nowait: false,
+    };
+    world.request(key(1, 1), purge);
     assert_eq!(charge_factor(&mut world, "flood"), 1);
 }
 
