@@ -106,6 +106,27 @@ def test_a_stopping_leader_waits_for_a_silent_voter_if_the_other_cannot_take_ove
         assert "Tokio" not in leader.log
 
 
+def test_messages_that_outgrow_the_limit_while_a_signal_waits_for_a_voter_are_kept():
+    with Cluster(3, ["cluster_node_timeout_ms=5000", "cluster_move_bytes_max=300000"]) as cluster:
+        leader, silent, other = cluster
+        other.ctl("drain", "--force")
+        cluster.wait_until_replicated()
+        move("/", leader)
+        assert publish_and_count(leader, COUNT) == COUNT
+        conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        conn.channel()
+        start = len(leader.log)
+        with paused([silent]):
+            until(lambda: f"unreachable node={silent.name}" in leader.log[start:], "the silence")
+            leader.process.terminate()
+            until(lambda: "SIGTERM" in leader.log[start:], "the signal")
+            time.sleep(2)
+            conn.publish(1, "", "q", b"." * 200_000)
+            assert ready(conn, "q") == COUNT + 1
+        leader.process.wait(WAIT_SECONDS)
+        assert publish_and_count(silent) == COUNT + 1
+
+
 def test_a_burst_during_the_move_of_a_signal_is_paused_and_kept():
     with Cluster(3, ["cluster_node_timeout_ms=5000", "cluster_move_bytes_max=1000000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]

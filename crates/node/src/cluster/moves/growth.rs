@@ -3,11 +3,13 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_core::HandoffGrowth;
 
 use super::closing::run_blocking;
+use super::obstacles::estimate_handoff_bytes;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
@@ -37,6 +39,31 @@ pub(super) async fn pause_publishers_at_limit(
         if has_exceeded {
             // This is repeated, because the step that closes connections ends the pause.
             shard.publisher_pause.begin();
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Does the same for all shards of a stopping node while no move runs, because no voter is ready.
+pub(super) async fn pause_publishers_between_moves(node: &Node) -> Infallible {
+    let bytes_max = node.settings.cluster_move_bytes_max.0;
+    let mut fitting = Vec::new();
+    for shard in node.shards.all() {
+        if estimate_handoff_bytes(node, &shard, 0).is_ok() {
+            shard.has_forced_move_fitted.store(true, Ordering::Relaxed);
+            fitting.push((shard, HandoffGrowth::default()));
+        }
+    }
+    let is_waiting = || node.moves.running.load(Ordering::Acquire) == 0;
+    loop {
+        for (shard, growth) in &mut fitting {
+            // A move controls the pause itself, and may begin during the check.
+            if is_waiting()
+                && shard.inspect(|shard| growth.has_exceeded(shard, bytes_max))
+                && is_waiting()
+            {
+                shard.publisher_pause.begin();
+            }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status::MoveStatus;
-use super::{losses, obstacles, progress, succession};
+use super::{growth, losses, obstacles, progress, succession};
 use crate::cluster::state::Cluster;
 use crate::connections::maintenance::Stage;
 use crate::driver::Node;
@@ -118,7 +118,14 @@ pub async fn transfer_leaderships(node: &Node) {
         cluster.engine().set_draining(true);
         true
     };
-    let _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, keep_draining)).await;
+    tokio::select! {
+        biased;
+        never = growth::pause_publishers_between_moves(node) => match never {},
+        _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, keep_draining)) => {}
+    }
+    for shard in node.shards.all() {
+        shard.publisher_pause.end();
+    }
 }
 
 /// Logs the messages that a stop loses. It does so when it is dropped, because a second signal
