@@ -39,6 +39,13 @@ pub trait Log {
         self.has_room(bytes)
     }
 
+    /// Whether a change of the resumption table may be written although there was no space for it.
+    /// `_total_bytes` includes the earlier such changes since there last was space.
+    #[doc(hidden)]
+    fn may_use_reserve(&self, _bytes: u64, _total_bytes: u64) -> bool {
+        false
+    }
+
     /// Whether the current batch of commands may have appended a fact.
     #[doc(hidden)]
     fn has_appended(&self) -> bool {

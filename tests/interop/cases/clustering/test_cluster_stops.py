@@ -127,6 +127,22 @@ def test_messages_that_outgrow_the_limit_while_a_signal_waits_for_a_voter_are_ke
         assert publish_and_count(silent) == COUNT + 1
 
 
+def test_a_stop_keeps_the_messages_while_the_followers_have_disk_alarms():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, followers = cluster.leader(), cluster.followers()
+        assert publish_and_count(leader, COUNT) == COUNT
+        local = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        for node in followers:
+            node.ctl("set_disk_free_limit", "1000TB")
+        until(lambda: [one["state"] for one in leader.api("GET", "connections")] == ["blocking"], "the alarm")
+        remote = rawamqp.Conn.open(followers[0].target(), timeout=WAIT_SECONDS)
+        remote.channel()
+        leader.process.terminate()
+        leader.process.wait(WAIT_SECONDS)
+        local.abort()
+        assert ready(remote, "q") == COUNT
+
+
 def test_a_burst_during_the_move_of_a_signal_is_paused_and_kept():
     with Cluster(3, ["cluster_node_timeout_ms=5000", "cluster_move_bytes_max=1000000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]

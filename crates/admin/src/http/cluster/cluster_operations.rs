@@ -308,7 +308,8 @@ pub(crate) async fn transfer_leader(
             }
             return Err(ApiError::bad_request(format_args!(
                 "the leader of vhost {:?} does not move to {name}, because that node is \
-                 unreachable, drained or being removed, or has an alarm",
+                 unreachable, drained or being removed, or has an alarm; a move that has already \
+                 begun may still complete",
                 body.vhost
             )));
         }

@@ -463,7 +463,10 @@ impl Move {
         // The successor or the majority may have been lost while the connections stopped. A
         // commit shows that sooner than the node timeout does.
         let is_input_committed = self.sync_log().await;
-        if !(is_input_committed || self.is_forced()) || !self.should_continue(cluster) {
+        // A lack of disk space may have dropped the table, without which no handoff is imported.
+        let has_table = self.shard.inspect(menzil_core::Shard::is_resumable);
+        if !has_table || !(is_input_committed || self.is_forced()) || !self.should_continue(cluster)
+        {
             self.shard.withdraw_move();
             return None;
         }

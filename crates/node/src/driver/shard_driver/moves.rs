@@ -192,6 +192,7 @@ impl ShardDriver {
         }
 
         let mut log = node.log.shard_log(self.id, &self.commit_progress);
+        log.is_exporting = true;
         let mut connections = prepare_relays(&mut state, clients, &mut log);
 
         // The shard stays locked until the log is closed, so no fact can follow the export.

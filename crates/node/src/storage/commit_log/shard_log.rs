@@ -28,6 +28,8 @@ pub(crate) struct ShardLog<'a> {
     pub(crate) awaited_index: u64,
     /// Whether the caller has already reserved disk space for the objects that it declares.
     pub(crate) is_space_reserved: bool,
+    /// Whether this is the last batch of a move, which can no longer be cancelled.
+    pub(crate) is_exporting: bool,
 }
 
 /// Where facts go.
@@ -51,7 +53,46 @@ impl<'a> ShardLog<'a> {
             proposal: None,
             awaited_index: 0,
             is_space_reserved: false,
+            is_exporting: false,
         }
+    }
+
+    /// Checks for space, and prepares another segment if needed. This check is necessary because
+    /// pausing publishers does not stop the messages that the shard moves itself, and because a
+    /// full disk is detected only when a segment is prepared.
+    fn has_local_room(&self, bytes: u64) -> bool {
+        let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
+        if let Some(leadership) = self.progress.leadership() {
+            bytes +=
+                leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
+        }
+
+        // The journal does not know about these bytes of the current batch yet.
+        let uncounted = self
+            .batch
+            .borrow()
+            .as_ref()
+            .map_or(0, ShardBatch::uncounted_bytes);
+        let space = self.journal.space();
+        if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
+            return true;
+        }
+        self.hand_over();
+        match space {
+            Space::Ample => self.journal.make_room(bytes),
+            Space::Full => self.journal.has_room(bytes),
+        }
+    }
+
+    /// A new object also makes every checkpoint larger. This uses the space that is reserved for
+    /// checkpoints, or enlarges it.
+    fn reserve_checkpoint_space(&self, bytes: u64) -> bool {
+        let bytes = bytes + OBJECT_OVERHEAD_BYTES;
+        if self.journal.admit_checkpoint_bytes(bytes) {
+            return true;
+        }
+        self.hand_over();
+        self.journal.grow_checkpoint_reserve(bytes)
     }
 
     /// Returns the group's next entry, or `None` on a single node.
@@ -114,6 +155,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 4096;
 
 /// The approximate size of an object in a checkpoint, beyond the size of its declaration.
 const OBJECT_OVERHEAD_BYTES: u64 = 128;
+/// While a majority lacks disk space, the resumption table may write this fraction of a segment.
+const RESERVE_SHARE_DIVISOR: u64 = 16;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
@@ -171,34 +214,10 @@ impl Log for ShardLog<'_> {
         }
     }
 
-    /// Checks for space, and prepares another segment if needed. This check is necessary because
-    /// pausing publishers does not stop the messages that the shard moves itself, and because a
-    /// full disk is detected only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
-        let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
-        if let Some(leadership) = self.progress.leadership() {
-            if !leadership.has_disk_space() {
-                return false;
-            }
-            bytes +=
-                leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
-        }
-
-        // The journal does not know about these bytes of the current batch yet.
-        let uncounted = self
-            .batch
-            .borrow()
-            .as_ref()
-            .map_or(0, ShardBatch::uncounted_bytes);
-        let space = self.journal.space();
-        if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
-            return true;
-        }
-        self.hand_over();
-        match space {
-            Space::Ample => self.journal.make_room(bytes),
-            Space::Full => self.journal.has_room(bytes),
-        }
+        let leadership = self.progress.leadership();
+        leadership.is_none_or(|leadership| leadership.has_disk_space())
+            && self.has_local_room(bytes)
     }
 
     fn has_room_for_record(&self, bytes: u64) -> bool {
@@ -212,19 +231,18 @@ impl Log for ShardLog<'_> {
     }
 
     fn may_grow(&self, bytes: u64) -> bool {
-        if self.is_space_reserved {
-            return true;
-        }
-        if !self.has_room(bytes) {
-            return false;
-        }
-        // A new object also makes every checkpoint larger. Use the space that is reserved for
-        // checkpoints, or enlarge it.
-        let bytes = bytes + OBJECT_OVERHEAD_BYTES;
-        if self.journal.admit_checkpoint_bytes(bytes) {
-            return true;
-        }
-        self.hand_over();
-        self.journal.grow_checkpoint_reserve(bytes)
+        self.is_space_reserved || (self.has_room(bytes) && self.reserve_checkpoint_space(bytes))
+    }
+
+    /// Without the table, a move would lose all transient messages. So the table may use a part of
+    /// the segment that followers reserve for a full disk, and an export never drops it.
+    fn may_use_reserve(&self, bytes: u64, total_bytes: u64) -> bool {
+        let is_within_share = !self
+            .journal
+            .is_longer_than_segment(total_bytes * RESERVE_SHARE_DIVISOR);
+        self.is_exporting
+            || (is_within_share
+                && self.has_local_room(bytes)
+                && self.reserve_checkpoint_space(bytes))
     }
 }

@@ -97,6 +97,8 @@ pub(crate) struct ResumeState {
     closed_index: u64,
     /// The journal index at which this leader took over or started the table.
     pub(crate) start_index: u64,
+    /// The size of the changes since the disk last had space; see [`Log::may_use_reserve`].
+    used_reserve_bytes: u64,
     /// Schedules the next attempt to write a table that did not fit on the disk.
     retry: snapshot::TableStartRetry,
 }
@@ -192,14 +194,22 @@ impl ResumeState {
             return 0;
         }
         let (fact, bytes) = change.to_fact();
+        if !change.grows_checkpoints() {
+            return self.write_change(log, change, &fact);
+        }
         // Progress mostly replaces earlier counts, so only the space for its journal record is
         // checked.
         let has_room = if matches!(change, ResumeChange::Progress(..)) {
             log.has_room(bytes)
         } else {
-            !change.grows_checkpoints() || log.may_grow(bytes)
+            log.may_grow(bytes)
         };
-        if has_room {
+        self.used_reserve_bytes = if has_room {
+            0
+        } else {
+            self.used_reserve_bytes + bytes
+        };
+        if has_room || log.may_use_reserve(bytes, self.used_reserve_bytes) {
             self.write_change(log, change, &fact)
         } else {
             self.stop_table(log)
