@@ -11,6 +11,7 @@
 mod bounds;
 mod clocks;
 mod gaps;
+mod jumps;
 mod members;
 mod retrieval;
 mod salvage;
@@ -30,6 +31,7 @@ use crate::format::format_time;
 use crate::mirror::{Download, Mirror, Progress, directories_of};
 use crate::survey::{Writer, restore_point_ms};
 use crate::target::{RESTORE_MARKER, TargetDirectory};
+use jumps::RestorePoint;
 use salvage::RepairFn;
 pub use selection::Selection;
 
@@ -81,8 +83,9 @@ impl Restore<'_> {
         repair: Option<RepairFn<'_>>,
     ) -> Result<RestoreOutcome, Error> {
         self.check_record(selection)?;
+        let point = self.restore_point(selection)?;
         let restore = Restore {
-            until: self.restore_point(selection)?,
+            until: point.until,
             ..*self
         };
         let target = TargetDirectory::acquire(data_dir, RESTORE_MARKER)?;
@@ -98,6 +101,9 @@ impl Restore<'_> {
             } else {
                 restore.stage_server(writer, &target, repair)?
             };
+            if let Some(jump) = &point.jump {
+                self.warn(jump.describe_result(&mirrors, staged.outcome.time_ms));
+            }
             restore.record_descent(selection, &mirrors, &staged)?;
             staged.install(prepare)
         };
@@ -118,7 +124,8 @@ impl Restore<'_> {
     /// subdirectory's path. The download starts from the newest base before the restore point.
     pub fn into_backup(&self, selection: &Selection, parent: &Path) -> Result<PathBuf, Error> {
         let writer = selection.named_or_newest()?;
-        let retrieved = self.retrieve(writer, self.restore_point(selection)?, Some(parent))?;
+        let until = self.restore_point(selection)?.until;
+        let retrieved = self.retrieve(writer, until, Some(parent))?;
         Ok(self
             .accept(writer, retrieved)?
             .seal(parent)?
@@ -200,7 +207,9 @@ impl Restore<'_> {
 
     /// Replaces a time after a continuous backup's last write by the end. A time in the future is
     /// not replaced, because it is usually a mistake in the time zone.
-    fn restore_point(&self, selection: &Selection) -> Result<Until, Error> {
+    fn restore_point(&self, selection: &Selection) -> Result<RestorePoint, Error> {
+        let jump = self.report_jump(selection)?;
+        let mut until = self.until;
         let newest = selection.named_or_newest()?;
         let ends = selection
             .writers
@@ -210,16 +219,24 @@ impl Restore<'_> {
         if let Some(time_ms) = restore_point_ms(self.until)
             && (end_ms.next_multiple_of(1000) + 1..=system_ms()).contains(&time_ms)
             && newest.state.as_ref().is_ok_and(|state| !state.is_single)
+            && (jump.is_none() || !self.is_before_jump(selection, time_ms)?)
         {
-            self.warn(format!(
-                "the backup has no write between {} and {}, so its end is used. The server was \
-                 idle, stopped or unable to upload",
-                format_time(end_ms),
-                format_time(time_ms)
-            ));
-            return Ok(Until::End);
+            let end = format_time(end_ms);
+            let time = format_time(time_ms);
+            self.warn(if jump.is_some() {
+                format!(
+                    "the backup's last write is dated {end}, before {time}, so its end is used. \
+                     That includes all writes and deletions after the jump"
+                )
+            } else {
+                format!(
+                    "the backup has no write between {end} and {time}, so its end is used. The \
+                     server was idle, stopped or unable to upload"
+                )
+            });
+            until = Until::End;
         }
-        Ok(self.until)
+        Ok(RestorePoint { until, jump })
     }
 
     fn download_into<'d>(&'d self, root: Option<&'d Path>) -> Download<'d> {

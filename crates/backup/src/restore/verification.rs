@@ -31,7 +31,7 @@ impl Restore<'_> {
     /// Checks every retained object, or with a restore point only those that lead to it. For a
     /// cluster, the backups of all members are checked, unless the user has named one.
     pub fn verify(&self, selection: &Selection) -> Result<(), Error> {
-        let until = self.restore_point(selection)?;
+        let until = self.restore_point(selection)?.until;
         let named = selection.named_or_newest()?;
         let mut problems = Vec::new();
         self.check_record(selection)?;

@@ -71,6 +71,35 @@ def test_the_lag_grows_after_the_clock_is_set_back(site, store):
     until(lambda: status(node)["lag_seconds"] == 0, "the upload")
 
 
+def test_a_restore_stops_before_the_clock_went_back_and_reports_the_jump(site, directory):
+    node = start_with_clock(site.new(backup_url=directory.url, **QUICK), 0)
+    save(node, b"1")
+    point = restore_point(0.1)
+    save(node, b"2")
+    node.stop()
+    assert "jumped" not in site.restore(directory, *point).said
+    shift_clock(node, -3600)
+    node.start()
+    save(node, b"3")
+    lose(node)
+    restored = site.restore(directory, *point)
+    assert read(restored) == [b"1"]
+    assert "clock jumped back" in restored.said and "nothing from after the jump" in restored.said
+
+
+def test_a_restore_warns_that_it_may_include_the_writes_of_a_slow_clock(site, directory):
+    node = start_with_clock(site.new(backup_url=directory.url, **QUICK), 0)
+    save(node, b"1")
+    shift_clock(node, -3600)
+    point = restore_point(0.1)
+    save(node, b"2")
+    shift_clock(node, 0)
+    save(node, b"3")
+    lose(node)
+    said = site.restore(directory, *point).said
+    assert "clock jumped back" in said and "may include writes and deletions" in said
+
+
 def test_a_time_that_a_slow_successor_also_has_needs_a_choice(site, directory):
     node = site.start(directory, **QUICK)
     save(node, b"1")
