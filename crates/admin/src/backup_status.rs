@@ -32,9 +32,9 @@ pub(crate) struct BackupStatus {
     pub(crate) retention_error: Option<String>,
     /// The newest point that was found to be restorable, in milliseconds since 1970. Null before
     /// the first verification, without a base, and while there is `damage`.
-    pub(crate) restorable_until: Option<u64>,
+    restorable_until: Option<u64>,
     /// When the store's listing showed that, in milliseconds since 1970.
-    verified_at: Option<u64>,
+    pub(crate) verified_at: Option<u64>,
     /// The newest point whose objects have all been read back, in milliseconds since 1970.
     read_back_until: Option<u64>,
     /// When the first of those objects may have been read, in milliseconds since 1970. Later damage

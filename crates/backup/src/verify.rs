@@ -42,6 +42,7 @@ const RETRY_SECONDS_MAX: u64 = 10;
 pub struct Verification {
     /// Everything that was committed before this time could be restored at `verified_ms`. Both are
     /// `None` until the newest base and its log have been compared with the store without damage.
+    /// This time is also `None` while a restarted member cannot upload its log.
     pub restorable_ms: Option<u64>,
     pub verified_ms: Option<u64>,
     /// The newest restore point whose objects have all been read back.

@@ -384,11 +384,17 @@ impl Inventory {
             .iter()
             .partition(|one| self.is_current(one));
         let error = self.compare_error.as_ref().or(self.read_error.as_ref());
+        // After a restart, the time that a member's log covers is 0 until an upload has succeeded.
+        let is_known = |time_ms: &u64| *time_ms > 0;
+        let read_back_ms = self.read_back_ms.filter(is_known);
         Verification {
-            restorable_ms: self.verified.map(|verified| verified.restorable_ms),
+            restorable_ms: self
+                .verified
+                .map(|verified| verified.restorable_ms)
+                .filter(is_known),
             verified_ms: self.verified.map(|verified| verified.at_ms),
-            read_back_ms: self.read_back_ms,
-            read_since_ms: self.read_back_ms.and(self.record.read.began_ms),
+            read_back_ms,
+            read_since_ms: read_back_ms.and(self.record.read.began_ms),
             damage: summarize(&current),
             older_damage: summarize(&older),
             repairs: self.repairs,

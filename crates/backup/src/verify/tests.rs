@@ -243,3 +243,14 @@ fn a_member_is_restorable_only_as_far_as_its_log() {
     inventory.is_member = true;
     assert_eq!(inventory.covered_until_ms(), base.time_ms - 1);
 }
+
+#[test]
+fn a_member_reports_no_time_until_its_log_has_one() {
+    let site = Site::new();
+    site.base(&[]);
+    site.inventory.lock().is_member = true;
+    site.inventory.lock().uploaded_until_ms = 0;
+    let status = site.compare();
+    assert!(status.verified_ms.is_some());
+    assert_eq!(status.restorable_ms, None);
+}

@@ -28,7 +28,7 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
                 .to_owned()
         }
         BackupState::Current if !has_answered => "the backup's store has not answered".to_owned(),
-        BackupState::Current if status.restorable_until.is_none() => {
+        BackupState::Current if status.verified_at.is_none() => {
             "the backup has not been verified yet".to_owned()
         }
         BackupState::Current => match status.rival.map(|rival| rival.relation) {
