@@ -102,7 +102,7 @@ impl Restore<'_> {
                 return Ok(false);
             };
             let list = |until| list_log_from(self.archive, &writer.id, base.log_start(), until);
-            if reached_before_jump(&list(Until::End)?, time_ms).is_none()
+            if reached_before_jump(&list(Until::End)?, base.time_ms, time_ms).is_none()
                 || !covers_time(base, &list(self.until)?, self.until)
             {
                 return Ok(false);

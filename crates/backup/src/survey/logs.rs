@@ -48,26 +48,28 @@ pub(crate) fn list_log_from(
         true
     })?;
     let mut logs = without_forks(logs);
-    let reached_by = reached_by.or_else(|| reached_before_jump(&logs, time_ms));
+    let latest_start_ms = time_ms.saturating_sub(1);
+    let reached_by = reached_by.or_else(|| reached_before_jump(&logs, latest_start_ms, time_ms));
     logs.retain(|(log, _)| reached_by.is_none_or(|last| log.number <= last.number));
     Ok(logs)
 }
 
 /// Returns the object that reached a time, if the clock then went back and the log ends long before
 /// that time. An object that follows an equally long pause does not count, because that pause may
-/// be a jump ahead which was corrected.
-pub(crate) fn reached_before_jump(logs: &Logs, time_ms: u64) -> Option<LogName> {
+/// be a jump ahead which was corrected. The pause before the first object begins at `start_ms`.
+pub(crate) fn reached_before_jump(logs: &Logs, start_ms: u64, time_ms: u64) -> Option<LogName> {
     let (last, _) = logs.last()?;
     let pause_ms_max = time_ms.checked_sub(last.time_ms + CLOCK_JUMP_MS)?;
-    logs.windows(2).find_map(|pair| match pair {
-        [(first, _), (second, _)]
-            if (first.time_ms + 1..=second.time_ms).contains(&time_ms)
-                && second.time_ms - first.time_ms < pause_ms_max =>
+    let mut previous_ms = start_ms;
+    for (log, _) in logs {
+        if (previous_ms + 1..=log.time_ms).contains(&time_ms)
+            && log.time_ms - previous_ms < pause_ms_max
         {
-            Some(*second)
+            return Some(*log);
         }
-        _ => None,
-    })
+        previous_ms = log.time_ms;
+    }
+    None
 }
 
 /// Where two runs have continued one log, keeps the objects of the run that got further, and

@@ -89,6 +89,7 @@ def test_a_restore_stops_before_the_clock_went_back_and_reports_the_jump(site, d
 
 def test_a_restore_warns_that_it_may_include_the_writes_of_a_slow_clock(site, directory):
     node = start_with_clock(site.new(backup_url=directory.url, **QUICK), 0)
+    save(node, b"0")  # This message may be only in the base.
     save(node, b"1")
     shift_clock(node, -3600)
     point = restore_point(0.1)
