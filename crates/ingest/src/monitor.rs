@@ -81,6 +81,9 @@ impl Monitor {
         self.failures
             .retain(|_, failed_at| failed_at.elapsed() < RETRY_AFTER);
         for (vhost, file) in ingest.files() {
+            if ingest.node.alarms.is_memory_near_limit() {
+                file.release_memory();
+            }
             if self.failures.contains_key(&vhost) {
                 continue;
             }

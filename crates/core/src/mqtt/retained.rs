@@ -122,8 +122,12 @@ impl RetainedTopics {
                 None
             }
         };
-        let upper_half =
-            (topics.len() > BLOCK_TOPICS_MAX).then(|| topics.split_off(BLOCK_TOPICS_MAX / 2));
+        let upper_half = (topics.len() > BLOCK_TOPICS_MAX).then(|| {
+            let upper_half = topics.split_off(BLOCK_TOPICS_MAX / 2);
+            // If topics arrive in order, the lower half never grows again.
+            topics.shrink_to_fit();
+            upper_half
+        });
         self.insert_block(block);
         if let Some(upper_half) = upper_half {
             self.insert_block(Arc::new(upper_half));

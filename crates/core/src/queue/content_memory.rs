@@ -54,10 +54,12 @@ impl QueueMemory {
 
     /// Whether the queue's share of the shard's message memory must be measured again. Growth by
     /// messages that exist only in memory is ignored up to `UNCOUNTED_BYTES_MAX`, so that most
-    /// publishes cost only this comparison.
+    /// publishes cost only this comparison. It is also limited to half of the queue's share, so
+    /// that many small queues cannot hide much memory together.
     #[inline]
     pub(crate) fn is_usage_stale(&self, index: &QueueIndex) -> bool {
-        index.pageable_bytes() > self.bytes + self.unpageable_bytes + UNCOUNTED_BYTES_MAX
+        let uncounted_bytes_max = UNCOUNTED_BYTES_MAX.min(self.bytes / 2);
+        index.pageable_bytes() > self.bytes + self.unpageable_bytes + uncounted_bytes_max
     }
 
     /// Whether paging out the queue's messages would free some memory.

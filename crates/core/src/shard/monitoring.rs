@@ -35,7 +35,7 @@ use menzil_model::fact::Entry;
 use menzil_model::{ConnectionId, ExchangeId, Map, Message, QueueId};
 
 use super::Shard;
-use super::session::message_with_amqp_fields;
+use super::session::{Sessions, message_with_amqp_fields};
 use crate::api::{ChannelKey, PublishRef, Warnings};
 use crate::mqtt::{SessionTarget, TopicNotes, TopicPublish, TopicRoute};
 use crate::publish_rules::drops_while_offline;
@@ -211,12 +211,12 @@ impl Monitoring {
     pub(crate) fn count_retained_growth(
         &mut self,
         queues: &Queues,
-        retained_bytes: u64,
+        sessions: &Sessions,
         bytes: u64,
     ) {
-        self.growth_bytes += self
-            .blocks
-            .observe_retained(&queues.by_id, retained_bytes, bytes);
+        self.growth_bytes +=
+            self.blocks
+                .observe_retained(&queues.by_id, Measurement::of_retained(sessions), bytes);
     }
 
     /// Measures the queues that are about to receive a dead letter or a due message from `source`.
@@ -326,7 +326,7 @@ impl Shard {
             if publish.retain {
                 self.monitoring.count_retained_growth(
                     &self.queues,
-                    self.sessions.retained_bytes,
+                    &self.sessions,
                     publish.total_bytes(),
                 );
             }

@@ -88,7 +88,7 @@ impl Shard {
             if route.retains {
                 self.monitoring.count_retained_growth(
                     &self.queues,
-                    self.sessions.retained_bytes,
+                    &self.sessions,
                     publish.total_bytes(),
                 );
             }

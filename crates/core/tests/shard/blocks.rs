@@ -273,3 +273,12 @@ fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
         assert_eq!(passed.count(), 100);
     }
 }
+
+#[test]
+fn small_transient_backlogs_count_towards_the_body_cache() {
+    let mut world = world_with(&["q"], Pressure::default());
+    for count in 1..=10 {
+        world.publish_as("", "q", &"x".repeat(KIB), false, None, None);
+        assert!(world.shard.content_bytes() >= count * 680, "{count}");
+    }
+}

@@ -16,6 +16,7 @@ pub(crate) use replicas::checkpoint_replica;
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -106,8 +107,9 @@ fn update_size_estimate(node: &Node) -> u64 {
         .all()
         .map(|shard| shard.checkpoint_bytes())
         .sum();
-    node.journal
-        .expect_checkpoint_bytes(state_bytes + follower_bytes + node.catalog.checkpoint_bytes());
+    let bytes = state_bytes + follower_bytes + node.catalog.checkpoint_bytes();
+    node.journal.expect_checkpoint_bytes(bytes);
+    node.alarms.checkpoint_bytes.store(bytes, Relaxed);
     state_bytes
 }
 
@@ -199,7 +201,9 @@ pub(crate) fn checkpoint_all(node: &Node) {
     // The resume point shortens the next recovery. It is taken first, so that the checkpoints cover
     // everything before it.
     let resume_point = node.journal.resume_point();
+    node.alarms.is_checkpointing.store(true, Relaxed);
     checkpoint_shards(node);
+    node.alarms.is_checkpointing.store(false, Relaxed);
     if let Some(resume_point) = resume_point {
         // A failure of the journal stops the node elsewhere.
         drop(node.journal.save_resume_point(&resume_point));

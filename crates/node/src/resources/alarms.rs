@@ -112,6 +112,9 @@ pub struct Alarms {
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
     held_bytes: AtomicU64,
+    /// The estimated size of the checkpoints, which are encoded in memory.
+    pub(crate) checkpoint_bytes: AtomicU64,
+    pub(crate) is_checkpointing: AtomicBool,
     /// The configured limits. The lock is held for a whole check, so that an older reading never
     /// overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
@@ -135,6 +138,8 @@ impl Alarms {
             unacked_max: AtomicU64::new(0),
             has_throttled: AtomicBool::new(false),
             held_bytes: AtomicU64::new(0),
+            checkpoint_bytes: AtomicU64::new(0),
+            is_checkpointing: AtomicBool::new(false),
             watermarks: Mutex::new(Watermarks::new(settings)),
             is_throttling: AtomicBool::new(false),
             pressure: Mutex::default(),

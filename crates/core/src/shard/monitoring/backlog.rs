@@ -3,6 +3,7 @@
 use menzil_model::{Name, QueueId};
 
 use crate::queue::{Queue, QueueRole, QueueTable};
+use crate::shard::session::Sessions;
 
 /// The bytes counted for an entry in addition to its message.
 pub(super) const ENTRY_BYTES: u64 = 128;
@@ -109,11 +110,14 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
-    pub(super) fn of_retained(bytes: u64) -> Self {
+    pub(super) fn of_retained(sessions: &Sessions) -> Self {
+        let bytes = sessions.retained_bytes;
+        let topics = &sessions.retained;
+        let index_bytes = topics.len() as u64 * ENTRY_BYTES + topics.topic_name_bytes();
         Self {
             message_bytes: bytes,
-            disk_bytes: bytes,
-            memory_bytes: bytes,
+            disk_bytes: bytes + index_bytes,
+            memory_bytes: index_bytes,
             ..Self::default()
         }
     }

@@ -176,21 +176,20 @@ impl Blocks {
         }
     }
 
-    /// Like [`Self::observe_publish`], for the retained messages, whose size is `retained_bytes`.
+    /// Like [`Self::observe_publish`], for the retained messages.
     pub(super) fn observe_retained(
         &mut self,
         queues: &QueueTable,
-        retained_bytes: u64,
+        measurement: Measurement,
         bytes: u64,
     ) -> u64 {
-        let measurement = Measurement::of_retained(retained_bytes);
         if let Some((quota, _)) = &mut self.quota {
             // The message may replace another, so it is counted only once it is stored.
             quota.observe(BacklogId::Retained, &measurement, 0);
         }
         let is_growing = self.track(queues, BacklogId::Retained, measurement, bytes, 1);
         if is_growing || self.quota_block().is_some() {
-            charged_bytes(bytes, self.excess_bytes(BacklogId::Retained))
+            charged_bytes(bytes + ENTRY_BYTES, self.excess_bytes(BacklogId::Retained))
         } else {
             0
         }

@@ -128,7 +128,7 @@ impl Shard {
     /// Measures a backlog, ends its block if that is due, and stops tracking it if it is empty.
     fn update_tracked_backlog(&mut self, id: BacklogId) {
         let measurement = match id {
-            BacklogId::Retained => Measurement::of_retained(self.sessions.retained_bytes),
+            BacklogId::Retained => Measurement::of_retained(&self.sessions),
             BacklogId::Queue(queue) => Measurement::of(&self.queues.by_id, queue),
         };
         let feeds_blocked_backlog = self.feeds_blocked_backlog(id);

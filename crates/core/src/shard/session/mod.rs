@@ -146,7 +146,7 @@ pub(crate) struct Sessions {
     scratch: TrieScratch,
     /// A buffer for the fast path's action for each session, reused between publishes.
     fast_path_actions: Vec<fast_path::FastPathAction>,
-    retained: RetainedTopics,
+    pub(crate) retained: RetainedTopics,
     /// Limits the work that is spent on finding retained messages for new subscriptions.
     searches: retain::RetainedSearchLimiter,
     marks: retained_marks::RetainedMarks,

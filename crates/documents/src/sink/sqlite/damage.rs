@@ -91,6 +91,20 @@ impl CollectionFile {
         self.0.as_sqlite().map_or(0, Sqlite::bytes)
     }
 
+    /// Frees the page caches of the connections that are not in use.
+    pub fn release_memory(&self) {
+        let Some(sqlite) = self.0.as_sqlite() else {
+            return;
+        };
+        // A connection must not close while the files are being replaced.
+        if let Some(_files) = sqlite.files.try_read() {
+            sqlite.readers.close_idle();
+        }
+        if let Some(Some(writer)) = sqlite.writer.try_lock().as_deref() {
+            writer.release_memory();
+        }
+    }
+
     /// The size of the file together with its write-ahead log.
     pub fn disk_bytes(&self) -> u64 {
         let wal = self

@@ -182,6 +182,12 @@ impl Writer {
             .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     }
 
+    /// Frees the page cache.
+    pub(super) fn release_memory(&self) {
+        // If this fails, the cache stays as it is.
+        let _ = self.connection.execute_batch("PRAGMA shrink_memory");
+    }
+
     /// Tries to extend the log to `bytes` and to restart it, so that the next transaction can use
     /// all of that space.
     pub(super) fn restart_wal(&self, bytes: u64) {

@@ -219,7 +219,7 @@ fn decide(voters: &[(NodeId, VoterState)], waited: Duration) -> Option<Next> {
     let Some(fallback) = find(VoterState::Refusing).or(ready) else {
         return Some(Next::Cancel);
     };
-    if waited >= PATIENCE || ready.or(find(VoterState::Silent)).is_none() {
+    if waited >= PATIENCE || ready.or_else(|| find(VoterState::Silent)).is_none() {
         return Some(Next::GiveUp(fallback));
     }
     ready.map(|_| Next::Round)

@@ -34,11 +34,18 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
 struct Reading {
     usage: ResourceUsage,
     is_disk_free_known: bool,
+    /// The memory that a running checkpoint may use. It is freed soon, so it raises no alarm.
+    checkpoint_bytes: u64,
 }
 
 impl Reading {
     fn is_memory_above(&self, limit: u64, was_above: bool) -> bool {
-        self.usage.memory_used > limit - margin(limit, was_above)
+        let threshold = if was_above {
+            limit - margin_while_raised(limit)
+        } else {
+            limit.saturating_add(self.checkpoint_bytes.min(limit / 3))
+        };
+        self.usage.memory_used > threshold
     }
 
     fn is_disk_free_below(&self, limit: u64, was_below: bool) -> bool {
@@ -69,9 +76,16 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     // The heap is trimmed while memory use is above the level at which throttling would end.
     let trim_above_bytes = memory_limit - Margins::for_memory(memory_limit).normal;
     let alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
+    let is_checkpointing = || node.alarms.is_checkpointing.load(Ordering::Relaxed);
+    let was_checkpointing = is_checkpointing();
     let memory_used = watermarks
         .trimmer
         .trim_and_measure(trim_above_bytes, alarm_bytes);
+    let checkpoint_bytes = if was_checkpointing || is_checkpointing() {
+        node.alarms.checkpoint_bytes.load(Ordering::Relaxed)
+    } else {
+        0
+    };
 
     let disk_free = node.journal.free_bytes();
     Reading {
@@ -83,6 +97,7 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
             disk_free_limit,
         },
         is_disk_free_known: disk_free.is_some(),
+        checkpoint_bytes,
     }
 }
 
@@ -296,4 +311,25 @@ pub(crate) fn adjust_limits(node: &Node) {
 fn adjust_memory_limits(node: &Node) {
     super::subscribers::adjust_limits(node);
     super::body_cache::adjust_limits(node);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_neither_raises_nor_clears_the_memory_alarm() {
+        let reading = |memory_used, checkpoint_bytes| Reading {
+            usage: ResourceUsage {
+                memory_used,
+                ..ResourceUsage::default()
+            },
+            is_disk_free_known: false,
+            checkpoint_bytes,
+        };
+        assert!(!reading(350, 50).is_memory_above(300, false));
+        assert!(reading(351, 50).is_memory_above(300, false));
+        assert!(reading(401, 500).is_memory_above(300, false));
+        assert!(reading(295, 50).is_memory_above(300, true));
+    }
 }
