@@ -22,6 +22,11 @@ const READ_ENTRIES_MAX: usize = 8192;
 /// The most bytes of messages in one read, unless it has only one message.
 const READ_BYTES_MAX: u64 = 3 << 20;
 
+/// The reads of all virtual hosts share this fraction of the memory watermark, but each may have
+/// `READ_BYTES_MIN`.
+const WATERMARK_DIVISOR: u64 = 64;
+const READ_BYTES_MIN: u64 = 128 << 10;
+
 /// A batch normally consists of one read. If the collection has time series, a batch has up to this
 /// many reads. Each transaction rewrites every series that it touches, so fewer transactions cost
 /// less.
@@ -86,7 +91,7 @@ impl Batch {
                     ingest,
                     shard,
                     rules,
-                    peek_entries(shard, backlog, batch.last),
+                    peek_entries(shard, backlog, batch.last, read_bytes_max(ingest)),
                 )?;
             }
         }
@@ -177,8 +182,19 @@ fn unreadable_error(shard: &ShardDriver) -> Error {
     )
 }
 
+fn read_bytes_max(ingest: &Ingest) -> u64 {
+    let feeder_count = ingest.feeders.lock().len().max(1) as u64;
+    let shared_bytes = ingest.node.alarms.usage().memory_limit / WATERMARK_DIVISOR;
+    (shared_bytes / feeder_count).clamp(READ_BYTES_MIN, READ_BYTES_MAX)
+}
+
 /// Returns the entries after `after` that fit into one read, without removing them.
-fn peek_entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
+fn peek_entries(
+    shard: &ShardDriver,
+    backlog: QueueId,
+    after: Sequence,
+    bytes_max: u64,
+) -> Vec<PeekedEntry> {
     let first = Sequence(after.0 + 1);
     let slice =
         shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, READ_ENTRIES_MAX));
@@ -186,7 +202,7 @@ fn peek_entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<P
     let mut bytes = 0;
     let fitting = entries.iter().take_while(|entry| {
         bytes += entry.total_bytes();
-        bytes <= READ_BYTES_MAX
+        bytes <= bytes_max
     });
     entries.truncate(fitting.count().max(1));
     entries
