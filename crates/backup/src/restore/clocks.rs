@@ -53,7 +53,7 @@ impl Restore<'_> {
                     self.archive, earlier.id, chosen.id
                 )));
             }
-            warning.get_or_insert(format!(
+            warning.get_or_insert_with(|| format!(
                 "{problem}. The clock of backup {} is used; `--from {}` selects the earlier backup",
                 chosen.id, earlier.id
             ));
