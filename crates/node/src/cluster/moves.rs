@@ -50,6 +50,7 @@ mod obstacles;
 mod outgoing;
 mod progress;
 mod promotion;
+mod remaining_voters;
 mod retrieval;
 pub mod status;
 mod succession;

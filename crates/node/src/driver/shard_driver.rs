@@ -74,6 +74,8 @@ pub struct ShardDriver {
     /// Whether the handoff was within its limit when a forced move began. This outlasts an attempt
     /// that fails, so that the next one keeps what was published meanwhile.
     pub(crate) has_forced_move_fitted: AtomicBool,
+    /// The number of attempts to move this shard that have not ended.
+    pub(crate) running_move_count: AtomicU64,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     pub(crate) transient_identity: TransientIdentity,
@@ -159,6 +161,7 @@ impl ShardDriver {
             links: tokio::sync::watch::Sender::new(()),
             publisher_pause: PublisherPause::default(),
             has_forced_move_fitted: AtomicBool::new(false),
+            running_move_count: AtomicU64::new(0),
             commit_waiters: Mutex::default(),
             deadline_changed: Notify::new(),
             latencies: Mutex::default(),

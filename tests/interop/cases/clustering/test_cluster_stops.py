@@ -143,6 +143,20 @@ def test_a_stop_keeps_the_messages_while_the_followers_have_disk_alarms():
         assert ready(remote, "q") == COUNT
 
 
+def test_a_stopping_node_keeps_voting_until_a_silent_voter_has_caught_up():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, [silent, successor] = cluster.leader(), cluster.followers()
+        assert publish_and_count(leader, COUNT) == COUNT
+        start = len(leader.log)
+        with paused([silent]):
+            until(lambda: f"unreachable node={silent.name}" in leader.log[start:], "the silence")
+            leader.process.terminate()
+            until(lambda: "waiting for another voter to catch up" in leader.log, "the wait")
+            assert publish_and_count(successor) == COUNT
+        leader.process.wait(WAIT_SECONDS)
+        assert publish_and_count(silent) == COUNT
+
+
 def test_a_burst_during_the_move_of_a_signal_is_paused_and_kept():
     with Cluster(3, ["cluster_node_timeout_ms=5000", "cluster_move_bytes_max=1000000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]

@@ -44,7 +44,7 @@ pub(super) async fn pause_publishers_at_limit(
     }
 }
 
-/// Does the same for all shards of a stopping node while no move runs, because no voter is ready.
+/// Does the same for the shards of a stopping node that are not moving, because no voter is ready.
 pub(super) async fn pause_publishers_between_moves(node: &Node) -> Infallible {
     let bytes_max = node.settings.cluster_move_bytes_max.0;
     let mut fitting = Vec::new();
@@ -54,14 +54,15 @@ pub(super) async fn pause_publishers_between_moves(node: &Node) -> Infallible {
             fitting.push((shard, HandoffGrowth::default()));
         }
     }
-    let is_waiting = || node.moves.running.load(Ordering::Acquire) == 0;
+    let is_waiting = |shard: &ShardDriver| shard.running_move_count.load(Ordering::Acquire) == 0;
+    let mut exceeding = Vec::new();
     loop {
-        for (shard, growth) in &mut fitting {
-            // A move controls the pause itself, and may begin during the check.
-            if is_waiting()
-                && shard.inspect(|shard| growth.has_exceeded(shard, bytes_max))
-                && is_waiting()
-            {
+        exceeding.extend(fitting.extract_if(.., |(shard, growth)| {
+            is_waiting(shard) && shard.inspect(|shard| growth.has_exceeded(shard, bytes_max))
+        }));
+        for (shard, _) in &exceeding {
+            // A move controls the pause itself, and ends it if it fails.
+            if is_waiting(shard) && !shard.is_deleted() {
                 shard.publisher_pause.begin();
             }
         }

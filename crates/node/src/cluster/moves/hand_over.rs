@@ -13,10 +13,10 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_cluster::NodeId;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::status::MoveStatus;
-use super::{growth, losses, obstacles, progress, succession};
+use super::{growth, losses, obstacles, progress, remaining_voters, succession};
 use crate::cluster::state::Cluster;
 use crate::connections::maintenance::Stage;
 use crate::driver::Node;
@@ -118,13 +118,17 @@ pub async fn transfer_leaderships(node: &Node) {
         cluster.engine().set_draining(true);
         true
     };
+    let deadline = Instant::now() + STOP_TIMEOUT;
     tokio::select! {
         biased;
         never = growth::pause_publishers_between_moves(node) => match never {},
-        _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, keep_draining)) => {}
+        _ = timeout_at(deadline, wait_for_moves(node, cluster, keep_draining)) => {}
     }
     for shard in node.shards.all() {
         shard.publisher_pause.end();
+    }
+    if node.keeps_connections() {
+        let _ = timeout_at(deadline, remaining_voters::wait_for_catch_up(cluster)).await;
     }
 }
 

@@ -98,6 +98,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         return;
     }
     node.moves.running.fetch_add(1, Ordering::AcqRel);
+    shard.running_move_count.fetch_add(1, Ordering::AcqRel);
     let node = Arc::clone(node);
     let planned = Move {
         node: Arc::clone(&node),
@@ -720,6 +721,7 @@ impl Drop for Move {
                 cluster.notify_view_changed();
             }
         }
+        self.shard.running_move_count.fetch_sub(1, Ordering::AcqRel);
         let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(running > 0, "a move has ended that was not counted");
     }

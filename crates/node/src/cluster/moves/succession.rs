@@ -26,7 +26,7 @@ use crate::driver::move_state::FailedAttempts;
 use crate::driver::shard_driver::ShardDriver;
 
 /// How long an attempt waits for the voters that have not answered its first round.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// A voter counts as refusing once this many attempts have failed with it.
 const FAILURES_MAX: u32 = 2;
 /// A forced move ignores [`FAILURES_MAX`] for this long, which is all the time that a signal has.
