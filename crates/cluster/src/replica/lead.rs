@@ -46,6 +46,9 @@ pub(crate) struct LeaderState {
     /// Whether the planned transfer began before a suspension. It can then only be cancelled,
     /// because the successor expects a log that ends in the earlier term.
     pub(super) is_plan_outdated: bool,
+    /// The commit index at which the log last waited for an absent voter, and the tick at which
+    /// that wait began.
+    pub(super) stalled_at: Option<(u64, u64)>,
     pub(super) suspension: Option<Suspension>,
 }
 
@@ -130,6 +133,7 @@ impl<D: Disk> Replica<D> {
             successor: None,
             eligible_successors: Vec::new(),
             is_plan_outdated: false,
+            stalled_at: None,
             suspension: None,
         });
         self.promoted_term = leadership.term;

@@ -6,10 +6,11 @@
 
 use menzil_journal::{Disk, Space};
 
+use super::suspension::SUSPENSION_TICKS_MAX;
 use super::{Replica, ReplicaContext};
 use crate::checkpoint::CheckpointPosition;
 use crate::engine::Event;
-use crate::group::NodeId;
+use crate::group::{GroupId, NodeId};
 use crate::record::ReplicaStart;
 
 /// The minimum size of the log that is kept for a live follower, so that it can catch up after a
@@ -210,7 +211,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn request_snapshots(&mut self, context: &mut ReplicaContext<D>) {
         for to in self.raw_node.store().snapshot_requests.take() {
             let is_due = self.is_snapshot_due(to);
-            if self.is_commit_blocked_by(to, context) {
+            if self.is_commit_blocked_by(to, context) && !self.awaits_absent_voter(to, context) {
                 self.demote(context);
             }
             // An elected leader sends snapshots even before it serves clients, because it may need
@@ -227,14 +228,8 @@ impl<D: Disk> Replica<D> {
     /// snapshot needs a checkpoint, and a leader's checkpoint waits for the commit of those
     /// proposals. The caller resolves it by demoting the replica.
     fn is_commit_blocked_by(&self, follower: NodeId, context: &ReplicaContext<D>) -> bool {
-        let can_catch_up_from_log = |id: NodeId| {
-            let progress = self.progress_of(id);
-            id != follower
-                && context.nodes.is_alive(id)
-                && progress.is_some_and(|progress| {
-                    progress.matched + 1 >= self.log_entries().first_index()
-                })
-        };
+        let can_catch_up_from_log =
+            |id| id != follower && context.nodes.is_alive(id) && self.has_log_for(id);
         let has_uncommitted = self
             .leader_state
             .as_ref()
@@ -244,6 +239,30 @@ impl<D: Disk> Replica<D> {
             && !self.is_suspended()
             && self.members.voters.contains(&follower)
             && !self.members.has_quorum(can_catch_up_from_log)
+    }
+
+    fn has_log_for(&self, id: NodeId) -> bool {
+        self.progress_of(id)
+            .is_some_and(|progress| progress.matched + 1 >= self.log_entries().first_index())
+    }
+
+    /// Whether the return of a voter would end that deadlock. A demotion loses the transient
+    /// messages, so the voter gets as much time as in a suspension.
+    fn awaits_absent_voter(&mut self, follower: NodeId, context: &ReplicaContext<D>) -> bool {
+        let may_wait = self.group != GroupId::CATALOG
+            && self
+                .members
+                .has_quorum(|id| id != follower && self.has_log_for(id));
+        let Some(leader) = &mut self.leader_state else {
+            return false;
+        };
+        leader
+            .stalled_at
+            .take_if(|(index, _)| *index != self.committed);
+        let (_, since_tick) = *leader
+            .stalled_at
+            .get_or_insert((self.committed, context.ticks));
+        may_wait && context.ticks < since_tick + SUSPENSION_TICKS_MAX
     }
 
     pub(crate) fn end_snapshot(&mut self, to: NodeId) {

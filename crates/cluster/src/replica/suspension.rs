@@ -22,7 +22,7 @@ use crate::proposal::Urgency;
 
 /// The longest suspension. It covers a gap of 5 seconds, new connections and an election. The host
 /// must wait longer than this before it drops the clients of an unreachable node.
-const SUSPENSION_TICKS_MAX: u64 = 8000 / TICK_MS;
+pub(super) const SUSPENSION_TICKS_MAX: u64 = 8000 / TICK_MS;
 
 pub(super) struct Suspension {
     ends_at_tick: u64,
