@@ -67,7 +67,18 @@ impl ShardDriver {
     }
 
     pub(super) fn set_quota(&self, bytes_max: Option<u64>) {
-        self.change_blocks(|shard| shard.set_quota(bytes_max));
+        self.change_blocks(|shard| {
+            if shard.quota_usage().map(|usage| usage.bytes_max) == bytes_max {
+                return;
+            }
+            shard.set_quota(bytes_max);
+            // The first scan keeps the lock, so that no publish sees a partial sum.
+            let mut start = 0;
+            let mut sum_bytes = 0;
+            while shard.review_quota(start, &mut sum_bytes) {
+                start += QUEUES_PER_SCAN;
+            }
+        });
     }
 
     /// Reviews the quota and all tracked backlogs; see [`Shard::review_backlogs`]. Returns the
