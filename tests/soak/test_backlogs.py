@@ -43,7 +43,8 @@ def test_a_million_requeued_messages_are_packed(start, arguments):
     fill(consumer, "q", count, 100, PERSISTENT)
     assert_arrive(consume(consumer, "q", count, no_ack=False), range(count), 100)
     held = memory(node)
-    assert node.watermarks(memory_high_watermark=held * 9 // 10)["alarms"] == ["memory"]
+    used = node.watermarks(memory_high_watermark=0.6)["memory_used"]
+    assert node.watermarks(memory_high_watermark=used * 9 // 10)["alarms"] == ["memory"]
     cpu, longest, rounds_left = cpu_seconds(node), 0, 5
     consumer.abort()
     while rounds_left:

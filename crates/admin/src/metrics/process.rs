@@ -136,7 +136,7 @@ fn mqtt_reason_name(packet: PacketType, code: u8) -> &'static str {
 
 #[rustfmt::skip]
 const USAGE: &[Family<Node>] = &[
-    ("rabbitmq_process_resident_memory_bytes", |node| node.alarms.usage().memory_used,
+    ("rabbitmq_process_resident_memory_bytes", |_| host::resources::resident_bytes().unwrap_or_default(),
         "Resident memory."),
     ("rabbitmq_disk_space_available_bytes", |node| node.alarms.usage().disk_free,
         "Free space on the data directory's disk."),

@@ -8,6 +8,15 @@ pub fn resident_bytes() -> Option<u64> {
     read_size_field(Path::new("/proc/self/status"), "VmRSS:")
 }
 
+/// The resident memory without the pages of mapped files, such as the program itself, which the
+/// kernel reclaims before it kills a process.
+pub fn unreclaimable_bytes() -> Option<u64> {
+    // Some sandboxes report only the total.
+    read_size_field(Path::new("/proc/self/status"), "RssAnon:")
+        .filter(|bytes| *bytes > 0)
+        .or_else(resident_bytes)
+}
+
 /// CPU time of this process, user and system, in ticks of 10 ms.
 pub fn cpu_ticks() -> Option<u64> {
     let stat = read_to_string("/proc/self/stat").ok()?;

@@ -1,6 +1,6 @@
 //! Which backlogs are blocked near a limit or at the quota, and when they resume.
 
-use menzil_core::{BacklogReview, Pressure, Request, Stage, Weights};
+use menzil_core::{BacklogReview, Pressure, Request, ShardSettings, Stage, Weights};
 use menzil_model::{Table, Value};
 
 use crate::delays::delayed;
@@ -276,7 +276,11 @@ fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
 
 #[test]
 fn small_transient_backlogs_count_towards_the_body_cache() {
-    let mut world = world_with(&["q"], Pressure::default());
+    let mut world = World::with(ShardSettings {
+        scratch: Some(crate::pager::paging_scratch()),
+        ..ShardSettings::default()
+    });
+    world.declare("q");
     for count in 1..=10 {
         world.publish_as("", "q", &"x".repeat(KIB), false, None, None);
         assert!(world.shard.content_bytes() >= count * 680, "{count}");

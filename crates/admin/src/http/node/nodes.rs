@@ -195,6 +195,6 @@ fn memory_use(node: &Node) -> Value {
         "binary": summaries.iter().map(|summary| summary.content_bytes).sum::<u64>(),
         "msg_index": summaries.iter().map(|summary| summary.index_bytes).sum::<u64>(),
         "strategy": "rss",
-        "total": { "rss": node.alarms.usage().memory_used },
+        "total": { "rss": host::resources::resident_bytes().unwrap_or_default() },
     }})
 }

@@ -52,11 +52,11 @@ impl HeapTrimmer {
         }
     }
 
-    /// Trims the heap if that is due, and returns the resident memory. Above `near_bytes`, the
+    /// Trims the heap if that is due, and returns the memory in use. Above `near_bytes`, the
     /// watermark is near. Above `alarm_bytes`, an alarm would begin; it is `None` if the alarm is
     /// already raised.
     pub(crate) fn trim_and_measure(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
-        let resident = || resources::resident_bytes().unwrap_or_default();
+        let resident = || resources::unreclaimable_bytes().unwrap_or_default();
         let used = resident();
         let started_at = Instant::now();
         let is_requested = self.requested_at.is_some_and(|at| at <= started_at);
@@ -105,7 +105,7 @@ const IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// A tenth of one core during the period.
 const IDLE_TICKS_MAX: u64 = 30;
 /// A smaller process has nothing worth returning.
-const IDLE_BYTES_MIN: u64 = 32 << 20;
+const IDLE_BYTES_MIN: u64 = 8 << 20;
 
 #[cfg(test)]
 mod tests {
