@@ -69,9 +69,9 @@ class Node(OwnMenzil):
     def virtual_host(self):
         return self.stats()["virtual_hosts"][0]
 
-    def resident_bytes(self):
+    def resident_bytes(self, field="VmRSS"):
         status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(status.split("VmRSS:")[1].split()[0]) * 1024
+        return int(status.split(f"{field}:")[1].split()[0]) * 1024
 
     @contextlib.contextmanager
     def journal_costs(self):

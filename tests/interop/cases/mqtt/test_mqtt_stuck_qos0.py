@@ -9,10 +9,14 @@ from support.stuck_subscribers import PAYLOAD_BYTES, flood, stuck_subscriber
 COUNT = 8000
 
 
+def low_watermark(idle_node):
+    return {"memory_high_watermark": idle_node.api().get("watermarks")["memory_used"] + (64 << 20)}
+
+
 def start(node):
     """A node whose watermark is a few times its idle size, and less than the flood."""
     menzil = node()
-    menzil.api().put("watermarks", {"memory_high_watermark": str(2 * menzil.resident_bytes() + (16 << 20))})
+    menzil.api().put("watermarks", low_watermark(menzil))
     return menzil
 
 
@@ -58,9 +62,9 @@ def test_qos_1_messages_in_the_same_session_are_kept(node):
 
 def test_a_lowered_watermark_shortens_an_idle_backlog(node, until):
     menzil = node()
-    idle_bytes = menzil.resident_bytes()
+    watermark = low_watermark(menzil)
     outcome = flood(menzil, ["#"], COUNT)
     assert outcome.dropped == 0
-    menzil.api().put("watermarks", {"memory_high_watermark": str(2 * idle_bytes + (16 << 20))})
+    menzil.api().put("watermarks", watermark)
     until(lambda: menzil.virtual_host()["session_messages"] < COUNT // 3)
     until(lambda: menzil.api().request("GET", "health/checks/alarms").status == 200)

@@ -40,7 +40,7 @@ def flood(menzil: Node, filters: list[str], count: int, qos: int = 0) -> Outcome
             publisher.publish(f"t/{number % len(filters)}", payload, qos, wait=False)
         assert prompt.payloads(BURST) == list(sent.values())
         assert all(publisher.ack(rawmqtt.PUBACK) for _ in range(qos * BURST))
-        peak_bytes = max(peak_bytes, menzil.resident_bytes())
+        peak_bytes = max(peak_bytes, menzil.resident_bytes("RssAnon"))
         is_throttled = "approaching a memory or disk limit" in menzil.logged()
         assert not is_throttled, f"after {first} messages, at {peak_bytes >> 20} MiB"
     return Outcome(peak_bytes, menzil.virtual_host()["counters"]["session_limit_dropped"], stuck)
