@@ -193,7 +193,8 @@ def test_the_alarm_comes_before_the_disk_is_full_and_a_purge_ends_it(node, small
     declare(node)
     publisher = Publisher(node)
     # A connection that also consumes is only throttled before the alarm.
-    publisher.conn.call(publisher.channel, "basic.get", queue="q")
+    publisher.conn.call(publisher.channel, "queue.declare", queue="idle", exclusive=True)
+    publisher.conn.call(publisher.channel, "basic.consume", queue="idle", consumer_tag="c")
     while not publisher.blocked:
         publisher.publish()
         publisher.note(publisher.conn.read())
