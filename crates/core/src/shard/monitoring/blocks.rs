@@ -25,6 +25,8 @@ const REASON_BYTES_MAX: usize = 255;
 /// backlog or virtual host has grown by this much, at most `RATE_HALVINGS_MAX` times.
 const BYTES_PER_RATE_HALVING: u64 = 2 << 20;
 const RATE_HALVINGS_MAX: u64 = 8;
+/// The approximate memory of a busy collection's batches and database cache.
+const WRITER_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
@@ -81,6 +83,11 @@ impl TrackedBacklog {
             // With its indexes, a document takes up to about twice the size of its message.
             measurement.disk_bytes +=
                 (database_bytes - share.database_bytes_min).min(2 * share.received_bytes);
+            // The writer uses memory for as long as new messages keep it behind.
+            if self.growth.is_drained {
+                let waiting_bytes = measurement.message_bytes.min(share.received_bytes);
+                measurement.memory_bytes += waiting_bytes.min(WRITER_BYTES_MAX);
+            }
         }
         self.growth.update(&measurement);
     }
@@ -284,4 +291,31 @@ impl Blocks {
 /// Returns the bytes for which the publisher of `bytes` is throttled.
 fn charged_bytes(bytes: u64, excess_bytes: u64) -> u64 {
     bytes << (excess_bytes / BYTES_PER_RATE_HALVING).min(RATE_HALVINGS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_collection_is_blamed_for_memory_only_while_its_writer_is_busy() {
+        let weight = |message_bytes, removed_count| {
+            let mut tracked = TrackedBacklog::new(&Measurement::default());
+            tracked.collection = Some(Box::new(CollectionShare {
+                database_bytes_min: 0,
+                received_bytes: 1000,
+            }));
+            let measurement = Measurement {
+                message_bytes,
+                removed_count,
+                ..Measurement::default()
+            };
+            tracked.update(measurement, 0);
+            tracked.update(measurement, 0);
+            tracked.growth.weight(Resource::Memory)
+        };
+        assert_eq!(weight(5000, 1), 2000);
+        assert_eq!(weight(0, 1), 0, "the writer keeps up");
+        assert_eq!(weight(5000, 0), 0, "the database is unavailable");
+    }
 }
