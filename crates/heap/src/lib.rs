@@ -18,6 +18,24 @@ pub fn trim() {
     }
 }
 
+/// Limits the free memory that each arena of the heap keeps at its end. glibc otherwise keeps up to
+/// 64 MiB there, which [`trim`] returns only for the main thread's arena.
+pub fn limit_free_bytes_per_arena(bytes: i32) {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        // SAFETY: this is the signature of mallopt(3), which takes the allocator's lock and ignores
+        // invalid values.
+        unsafe extern "C" {
+            safe fn mallopt(parameter: std::ffi::c_int, value: std::ffi::c_int) -> std::ffi::c_int;
+        }
+        // Setting either threshold ends glibc's adjustment of both. This is the ratio that it uses.
+        mallopt(libc::M_TRIM_THRESHOLD, bytes);
+        mallopt(libc::M_MMAP_THRESHOLD, bytes / 2);
+    }
+    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+    let _ = bytes;
+}
+
 /// Sets `SO_RCVLOWAT`, so that the socket becomes readable only when `bytes` have arrived. Returns
 /// whether the option was set.
 ///

@@ -22,6 +22,8 @@ pub(crate) struct HeapTrimmer {
     /// When the last change of leader is expected to have freed all of its memory.
     settles_at: Instant,
     sum_of_terms: u64,
+    /// The free memory that each arena may keep, or `None` while the allocator decides that.
+    arena_free_bytes: Option<i32>,
 }
 
 impl HeapTrimmer {
@@ -35,6 +37,7 @@ impl HeapTrimmer {
             requested_at: None,
             settles_at: now,
             sum_of_terms: 0,
+            arena_free_bytes: None,
         }
     }
 
@@ -58,6 +61,9 @@ impl HeapTrimmer {
     pub(crate) fn trim_and_measure(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::unreclaimable_bytes().unwrap_or_default();
         let used = resident();
+        if used > near_bytes / 2 || self.arena_free_bytes.is_some() {
+            self.limit_arenas(near_bytes);
+        }
         let started_at = Instant::now();
         let is_requested = self.requested_at.is_some_and(|at| at <= started_at);
         let should_trim = is_requested
@@ -84,6 +90,16 @@ impl HeapTrimmer {
         resident()
     }
 
+    /// Keeps the free memory that no trim can return small in comparison with the watermark.
+    fn limit_arenas(&mut self, near_bytes: u64) {
+        let bytes = i32::try_from(near_bytes / ARENA_DIVISOR)
+            .unwrap_or(i32::MAX)
+            .clamp(ARENA_FREE_BYTES_MIN, ARENA_FREE_BYTES_MAX);
+        if self.arena_free_bytes.replace(bytes) != Some(bytes) {
+            menzil_heap::limit_free_bytes_per_arena(bytes);
+        }
+    }
+
     /// True once at the end of each period in which the process used little CPU time.
     fn was_idle(&mut self, now: Instant) -> bool {
         if now < self.period_start + IDLE_PERIOD {
@@ -97,6 +113,9 @@ impl HeapTrimmer {
     }
 }
 
+const ARENA_DIVISOR: u64 = 256;
+const ARENA_FREE_BYTES_MIN: i32 = 512 << 10;
+const ARENA_FREE_BYTES_MAX: i32 = 32 << 20;
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// This covers the restoration of the connections, and the next compaction of idle sessions.
 const LEADER_CHANGE_PERIOD: Duration = Duration::from_secs(10);
