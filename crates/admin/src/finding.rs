@@ -5,7 +5,7 @@
 //! documents.
 
 use menzil_model::{Name, text_of};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A problem and how to fix it.
 #[derive(Clone, Debug, Serialize)]
@@ -54,6 +54,7 @@ pub(crate) enum Kind {
     MqttSessionDrops,
     MessagesDiscarded,
     TransientLoss,
+    AlertDelivery,
     TrialRestore,
     StartedEmpty,
     BackupReplaced,
@@ -66,14 +67,21 @@ pub(crate) enum Kind {
     QueueFull,
     CollectionDamage,
     CollectionBacklog,
+    SeriesPaused,
     SeriesLimit,
+    AlertFieldMissing,
     UnreadablePayloads,
+    SkippedValues,
+    DeviceClock,
     Suspended,
     LinkFailing,
     LinkPaused,
     QueuePaused,
     OnHold,
     DeadLetterBacklog,
+    ConsumerThreshold,
+    LengthThreshold,
+    AgeThreshold,
     GrowingBacklog,
     WideBindingBacklog,
     SuspendedConsumer,
@@ -101,7 +109,7 @@ pub(crate) enum Kind {
 }
 
 /// `serious` means that messages are lost or clients are refused, now or soon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(test, schema(as = FindingSeverity))]

@@ -5,9 +5,13 @@
 //! *ingest rule* is the configuration that selects the messages for a collection.
 
 #[doc(hidden)]
+pub mod clock;
+#[doc(hidden)]
 pub mod description;
 mod json;
 pub(crate) mod leaves;
+pub(crate) mod senml;
+mod split;
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -96,6 +100,23 @@ impl Row {
             doc,
         }
     }
+}
+
+/// Whether an MQTT topic filter matches the topic of a document.
+pub(crate) fn filter_matches(filter: &str, topic: &str) -> bool {
+    // A leading wildcard does not match a topic name that starts with `$` (MQTT-4.7.2-1).
+    if topic.starts_with('$') && filter.starts_with(['+', '#']) {
+        return false;
+    }
+    let mut levels = topic.split('/');
+    for wanted in filter.split('/') {
+        match levels.next() {
+            _ if wanted == "#" => return true,
+            Some(level) if wanted == "+" || wanted == level => {}
+            _ => return false,
+        }
+    }
+    levels.next().is_none()
 }
 
 /// Reads a payload as JSON. An object or array may end with NUL bytes and contain Latin-1.

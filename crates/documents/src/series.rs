@@ -9,11 +9,17 @@
 //! the documents up to [`State::counted_id`] exactly once. A rollup accepts a document only if its
 //! id is higher than every id in the rollup, so counting a document again changes nothing.
 
+pub mod alerts;
+mod arrivals;
+pub mod correction;
 mod fold;
 mod limits;
 mod progress;
 mod query;
+mod reading_rule;
 mod readings;
+mod repeats;
+mod size;
 mod state;
 mod step;
 mod summary;
@@ -26,8 +32,12 @@ use menzil_model::CollectionName;
 
 use self::fold::Aggregator;
 pub use self::fold::SkippedReadings;
+pub use self::limits::topic_series_max;
 pub use self::progress::Progress;
 pub use self::query::{Bucket, LatestReading, Plan, Range};
+pub use self::reading_rule::{FieldRange, ReadingRule};
+pub use self::readings::{DocumentReader, Skip};
+pub use self::repeats::Repeats;
 pub use self::state::{Settings, State};
 pub use self::step::{Step, parse_duration};
 pub use self::summary::Resolution;
@@ -44,17 +54,35 @@ use crate::sink::{Cursor, Retention};
 const BACKFILL_PAGES_MAX: usize = 6;
 const BACKFILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
 
+/// A transaction stops counting at the document with which it reaches this many *updates*. An update
+/// changes a series' latest reading, or its rollups for one quarter hour.
+const UPDATES_MAX: usize = 200_000;
+
 /// The series of one collection.
 #[derive(Clone, Copy)]
 pub struct Series<'a> {
     database: &'a dyn Database,
     name: &'a CollectionName,
+    updates_max: usize,
 }
 
 impl<'a> Series<'a> {
     /// Creates a handle on a collection's series, without any I/O.
     pub fn new(database: &'a dyn Database, name: &'a CollectionName) -> Self {
-        Self { database, name }
+        Self {
+            database,
+            name,
+            updates_max: UPDATES_MAX,
+        }
+    }
+
+    /// Lowers the number of latest readings and quarter hours that one transaction updates.
+    #[must_use]
+    pub fn with_updates_max(self, updates_max: usize) -> Self {
+        Self {
+            updates_max: updates_max.clamp(1, UPDATES_MAX),
+            ..self
+        }
     }
 
     /// Reads the state. Returns `None` if the collection has never had series.
@@ -98,12 +126,16 @@ impl<'a> Series<'a> {
         let name = self.name;
         let mut target_id = None;
         loop {
-            let state = self.read(Instant::now() + READ_TIMEOUT, |tables| {
+            let (state, is_correcting) = self.read(Instant::now() + READ_TIMEOUT, |tables| {
                 let last_id = tables.db.cursor(name)?.last_id;
                 target_id.get_or_insert(last_id);
-                tables.state()
+                Ok((tables.state()?, correction::is_running(tables)?))
             })?;
             match state {
+                Some(_) if is_correcting && Instant::now() >= deadline => {
+                    return Err(tables::being_corrected());
+                }
+                Some(_) if is_correcting => {}
                 Some(state) if Some(state.counted_id) >= target_id => return Ok(state),
                 None if !is_enabled => return Err(tables::series_not_found(name)),
                 Some(_) if !is_enabled => {
@@ -141,7 +173,8 @@ impl<'a> Series<'a> {
     }
 
     /// Stores rows like [`crate::sink::Sink::append`]. It counts them in the same transaction,
-    /// unless earlier documents are still to be counted.
+    /// unless earlier documents are still to be counted. Rows beyond the limit on updates are left
+    /// to [`Series::backfill`].
     pub fn append(
         self,
         rows: &[Row],
@@ -153,11 +186,7 @@ impl<'a> Series<'a> {
             let before = tables.existing_state()?;
             let mut aggregator = Aggregator::new(before.clone());
             if before.counted_id >= from.last_id {
-                for row in rows.iter().filter(|row| row.id > before.counted_id) {
-                    aggregator.add(row);
-                    aggregator.flush_if_full(tables)?;
-                }
-                aggregator.state.counted_id = before.counted_id.max(to.last_id);
+                aggregator.count(tables, rows, to.last_id, self.updates_max)?;
             }
             let (state, skipped) = aggregator.finish(tables)?;
             Ok((tables.save_if_changed(&before, state)?, skipped))
@@ -173,18 +202,16 @@ impl<'a> Series<'a> {
             let mut aggregator = Aggregator::new(before.clone());
             let mut bytes = 0;
             for _ in 0..BACKFILL_PAGES_MAX {
-                if aggregator.state.counted_id >= until || bytes >= BACKFILL_BYTES_MAX {
+                let is_full =
+                    bytes >= BACKFILL_BYTES_MAX || aggregator.updates() >= self.updates_max;
+                if aggregator.state.counted_id >= until || is_full {
                     break;
                 }
                 // `None` selects the documents of all topics.
                 let (rows, last) =
                     tables.read_documents(aggregator.state.counted_id, until, rows_max, None)?;
-                for row in &rows {
-                    bytes += row.doc.len();
-                    aggregator.add(row);
-                    aggregator.flush_if_full(tables)?;
-                }
-                aggregator.state.counted_id = last;
+                bytes += rows.iter().map(|row| row.doc.len()).sum::<usize>();
+                aggregator.count(tables, &rows, last, self.updates_max)?;
             }
             let (state, skipped) = aggregator.finish(tables)?;
             Ok((tables.save_if_changed(&before, state)?, skipped))

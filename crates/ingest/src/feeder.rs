@@ -21,6 +21,7 @@ use menzil_node::metadata::{changes, ingest_rules};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
+use crate::alerts::AlertStatuses;
 use crate::applied_rules::RulesInUse;
 use crate::cluster::Leader;
 use crate::flaws::Flaws;
@@ -51,6 +52,7 @@ pub(crate) struct Feeder {
     /// The counts of problems found in each collection's payloads.
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
     pub(crate) rules_in_use: RulesInUse,
+    pub(crate) alerts: AlertStatuses,
     is_woken: Mutex<bool>,
     wakeup: Condvar,
     is_finishing: AtomicBool,
@@ -192,7 +194,7 @@ impl Feeder {
             None => ingest.store.sink(&text_of(shard.name.as_bytes())),
         };
         let node = &ingest.node;
-        let mut rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+        let mut rules = ingest_rules::applicable(&node.settings, &node.catalog.read(), &shard.name);
         rules.sort_by(|a, b| a.collection.cmp(&b.collection));
 
         let mut has_more = false;
@@ -222,6 +224,7 @@ impl Feeder {
                 rules: &collection_rules(&rules, backlog.collection.as_str()),
                 flaws: &self.flaws,
                 rules_in_use: &self.rules_in_use,
+                alerts: &self.alerts,
             };
             let result = writers
                 .entry(backlog.id)
@@ -283,6 +286,7 @@ impl Feeder {
         self.outcomes.lock().clear();
         self.logged_refusals.lock().clear();
         self.flaws.lock().clear();
+        self.alerts.lock().clear();
         self.rules_in_use.lock().clear();
 
         let remove_catalog_entry = || {

@@ -1,14 +1,21 @@
 //! Counts flaws, which are problems in messages that do not prevent storing those messages in a
 //! collection (a table of documents). `menzil doctor` and the metrics report the counts.
 
+pub mod clocks;
+pub mod skips;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use menzil_base::config::IngestRule;
+use menzil_documents::document::Row;
 use menzil_documents::document::description::PayloadWarning;
 use menzil_documents::series::SkippedReadings;
 
+use self::clocks::Clocks;
+use self::skips::Skips;
 use crate::rules::Rules;
+use crate::series_size::SeriesSize;
 
 /// A counter's recent count is reset after this long without a new flaw. It is also reset when the
 /// collection's ingest rules change.
@@ -17,6 +24,10 @@ const RECENT_PERIOD: Duration = Duration::from_hours(1);
 /// The limits on the number and the length of a counter's example topics.
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 200;
+
+/// The limits on the number and the length of the topics whose documents are compared over time.
+const TOPICS_MAX: usize = 1000;
+pub(crate) const TOPIC_BYTES_MAX: usize = 1024;
 
 /// The flaws of one collection since the process started or, in a cluster, since this node became
 /// the leader.
@@ -32,6 +43,14 @@ pub struct Flaws {
     pub unsplit_arrays: FlawCounter,
     /// Numeric values that a limit has excluded from the collection's time series.
     pub skipped_readings: FlawCounter,
+    /// Whether the series wait for disk space.
+    pub are_series_paused: bool,
+    /// The size of the series, or `None` if the collection has none.
+    pub series_size: Option<SeriesSize>,
+    /// Values that the rules do not turn into readings.
+    pub skips: Skips,
+    /// Devices whose clock may be off.
+    pub clocks: Clocks,
     /// The rules under which the recent flaws occurred.
     pub rules: Vec<IngestRule>,
 }
@@ -53,6 +72,8 @@ impl Flaws {
         if !rules.iter().eq(&self.rules) {
             self.rules = rules.iter().cloned().collect();
             self.expects_json = self.rules.iter().any(IngestRule::has_sensor_options);
+            self.skips = Skips::default();
+            self.clocks = Clocks::default();
             for counter in [
                 &mut self.not_json,
                 &mut self.invalid_times,
@@ -85,6 +106,17 @@ impl Flaws {
         }
         // A single payload that is or resembles JSON suggests that JSON is intended.
         self.expects_json |= non_json_payloads < count;
+    }
+
+    /// Looks for skipped values and wrong clocks in documents that have just been made.
+    pub(crate) fn examine(&mut self, rules: &Rules, rows: &[Row]) {
+        if rules.has_series() {
+            let rules = rules.reading_rules();
+            self.skips.observe(&rules, rows);
+            if rules.has_time_fields() {
+                self.clocks.observe(&rules, rows);
+            }
+        }
     }
 
     pub(crate) fn add_skipped(&mut self, skipped: &SkippedReadings) {

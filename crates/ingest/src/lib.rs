@@ -20,6 +20,7 @@ mod applied_rules;
 pub mod backup;
 mod batch;
 mod cluster;
+mod corrections;
 mod feeder;
 mod identity;
 mod lag;
@@ -42,6 +43,8 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+#[doc(hidden)]
+pub use corrections::CorrectionStatus;
 pub use lag::Lag;
 
 use cluster::Leader;
@@ -49,11 +52,17 @@ use feeder::Feeder;
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
+pub mod alerts;
+#[doc(hidden)]
 pub mod files;
 #[doc(hidden)]
 pub mod flaws;
 #[doc(hidden)]
+pub mod preview;
+#[doc(hidden)]
 pub mod rules;
+#[doc(hidden)]
+pub mod series_size;
 
 /// How long a stop waits for the feeders.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -336,6 +345,7 @@ impl Ingest {
             writers.remove(&backlog.id);
             if let Some(feeder) = &feeder {
                 feeder.flaws.lock().remove(&backlog.id);
+                feeder.alerts.lock().remove(&backlog.id);
                 feeder.rules_in_use.lock().remove(&backlog.id);
             }
         }

@@ -9,12 +9,16 @@ use std::borrow::Cow;
 use menzil_base::config::IngestRule;
 use menzil_base::json_table::value_to_json;
 use menzil_core::{Receipt, TopicNotes, matches, mqtt_properties_as_amqp};
-use menzil_documents::document::description::{DocumentMapping, IncomingMessage, PayloadWarning};
+use menzil_documents::document::clock::DeviceClock;
+use menzil_documents::document::description::{
+    DocumentMapping, IncomingMessage, PayloadWarning, SENML_DEVICE_FIELD, SENML_TIME_FIELD,
+};
 use menzil_documents::document::{Row, Source};
-use menzil_documents::series::{Resolution, Settings};
+use menzil_documents::series::alerts::{Condition, Definition};
+use menzil_documents::series::{DocumentReader, FieldRange, ReadingRule, Resolution, Settings};
 use menzil_documents::sink::Retention;
 use menzil_model::{Message, Properties, TopicLevels, Value, text_of};
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Map, Number, Value as Json, json};
 
 const DEFAULT_SERIES_MAX: u64 = 100_000;
 
@@ -29,6 +33,22 @@ struct Rule {
     mapping: DocumentMapping,
 }
 
+/// The options of a collection's rules that decide which readings a document has.
+pub(crate) struct ReadingRules {
+    rules: Vec<ReadingRule>,
+    time_fields: Vec<String>,
+}
+
+impl ReadingRules {
+    pub(crate) fn reader<'a>(&'a self, row: &'a Row) -> DocumentReader<'a> {
+        DocumentReader::new(row, &self.rules, &self.time_fields)
+    }
+
+    pub(crate) fn has_time_fields(&self) -> bool {
+        self.rules.iter().any(|rule| rule.time_field.is_some())
+    }
+}
+
 /// A message that waits to be stored in a collection.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
@@ -41,8 +61,19 @@ pub(crate) struct Entry<'a> {
 
 impl Rule {
     fn new(config: &IngestRule) -> Self {
+        let is_senml = config.senml == Some(true);
         let mapping = DocumentMapping {
-            time_field: config.time_field.clone(),
+            time_field: if is_senml {
+                Some(SENML_TIME_FIELD.to_owned())
+            } else {
+                config.time_field.clone()
+            },
+            clock: DeviceClock {
+                zone: config.timezone.clone().map(Into::into),
+                lateness_seconds_max: config.max_lateness_seconds,
+            },
+            split_path: config.split_path.clone(),
+            is_senml,
             topic_levels: config
                 .topic_levels
                 .as_ref()
@@ -54,6 +85,55 @@ impl Rule {
         }
     }
 
+    fn reading_rule(&self) -> ReadingRule {
+        let Self { config, mapping } = self;
+        let fields = config.fields.iter().flatten().map(|field| FieldRange {
+            name: field.name.clone(),
+            min: field.min.clone(),
+            max: field.max.clone(),
+        });
+        let level_names = mapping.topic_levels.iter().flat_map(TopicLevels::names);
+        ReadingRule {
+            filter: config
+                .topic
+                .clone()
+                .unwrap_or_else(|| binding_key_to_filter(config.binding_key())),
+            exchange: config
+                .exchange
+                .is_some()
+                .then(|| text_of(self.exchange_name())),
+            time_field: mapping.time_field.clone(),
+            clock: mapping.clock.clone(),
+            device_field: self.device_field().map(str::to_owned),
+            level_names: level_names.map(str::to_owned).collect(),
+            fields: fields.collect(),
+            has_split_path: config.split_path.is_some(),
+            senml: config.senml,
+            text_numbers: config.text_numbers,
+            booleans: config.booleans,
+            arrays: config.arrays,
+        }
+    }
+
+    fn device_field(&self) -> Option<&str> {
+        if self.mapping.is_senml {
+            return Some(SENML_DEVICE_FIELD);
+        }
+        self.config.device_field.as_deref()
+    }
+
+    /// Returns a topic filter for the rule's series, whose topics can end with a device.
+    fn series_filter(&self) -> String {
+        let filter = match &self.config.topic {
+            Some(topic) => topic.clone(),
+            None => binding_key_to_filter(self.config.binding_key()),
+        };
+        if self.device_field().is_some() && !filter.ends_with('#') {
+            return filter + "/#";
+        }
+        filter
+    }
+
     fn keeps_headers(&self) -> bool {
         self.config.keep_headers == Some(true)
     }
@@ -62,6 +142,7 @@ impl Rule {
         self.config.time_field.is_some()
             || self.config.topic_levels.is_some()
             || self.keeps_headers()
+            || self.config.has_payload_options()
     }
 
     /// The name of the rule's exchange as messages carry it, which is empty for the default
@@ -104,6 +185,11 @@ impl Rules {
         self.iter().any(|rule| rule.series == Some(true))
     }
 
+    /// Whether the series leave out repeated documents.
+    pub fn drops_repeats(&self) -> bool {
+        self.iter().any(|rule| rule.drop_repeats == Some(true))
+    }
+
     /// The limit on the number of series.
     pub fn series_max(&self) -> u64 {
         self.iter()
@@ -135,6 +221,23 @@ impl Rules {
         if let Some(rule) = self.rule_for_topic(topic.as_bytes()) {
             return rule.extract_levels(topic, '/');
         }
+        // The topic of a series can end with a device, which the rule does not match.
+        if self.rules.iter().any(|rule| rule.device_field().is_some()) {
+            let names_devices = |rule: &&Rule| rule.device_field().is_some();
+            let mut rest = topic;
+            while let Some((start, _)) = rest.rsplit_once('/') {
+                if let Some(rule) = self.rule_for_topic(start.as_bytes()).filter(names_devices) {
+                    return rule.extract_levels(topic, '/');
+                }
+                rest = start;
+            }
+            if let Some(rule) = self
+                .rule_for_key(None, rest.as_bytes())
+                .filter(names_devices)
+            {
+                return rule.extract_levels(rest, '.');
+            }
+        }
         // A series does not record its exchange.
         if let Some(rule) = self.rule_for_key(None, topic.as_bytes()) {
             return rule.extract_levels(topic, '.');
@@ -158,14 +261,68 @@ impl Rules {
             )
     }
 
-    pub(crate) fn series_settings(&self) -> Option<Settings> {
+    /// The settings of the series, or `None` if they are off.
+    pub fn series_settings(&self) -> Option<Settings> {
         self.has_series().then(|| Settings {
-            time_fields: self
-                .iter()
-                .filter_map(|rule| rule.time_field.clone())
-                .collect(),
+            rules: Some(self.reading_rules().rules),
+            time_fields: self.time_fields(),
             series_max: self.series_max(),
+            drops_repeats: self.drops_repeats(),
         })
+    }
+
+    fn time_fields(&self) -> Vec<String> {
+        self.iter()
+            .filter_map(|rule| rule.time_field.clone())
+            .collect()
+    }
+
+    /// The result is the same for the rules of [`Rules::affecting_contents`], which a restore has.
+    pub(crate) fn reading_rules(&self) -> ReadingRules {
+        let has_shapes = self.rules.iter().any(Rule::shapes_documents);
+        let rules = self.rules.iter().filter(|rule| {
+            rule.shapes_documents() || (has_shapes && rule.config.exchange.is_some())
+        });
+        ReadingRules {
+            rules: rules.map(Rule::reading_rule).collect(),
+            time_fields: self.time_fields(),
+        }
+    }
+
+    /// Returns the alerts of all rules. Each applies to the topics of its own rule.
+    pub(crate) fn alerts(&self) -> Vec<Definition> {
+        let mut definitions = Vec::new();
+        for rule in &self.rules {
+            for alert in rule.config.alerts.iter().flatten() {
+                let conditions = [
+                    alert
+                        .above
+                        .as_ref()
+                        .and_then(Number::as_f64)
+                        .map(Condition::Above),
+                    alert
+                        .below
+                        .as_ref()
+                        .and_then(Number::as_f64)
+                        .map(Condition::Below),
+                    alert.silent_seconds.map(Condition::SilentSeconds),
+                ];
+                definitions.extend(conditions.into_iter().flatten().map(|condition| {
+                    Definition {
+                        rule: rule.config.name().to_owned(),
+                        name: alert.name.clone(),
+                        field: alert.field.clone(),
+                        condition,
+                        for_seconds: alert.for_seconds.unwrap_or(0),
+                        // Some exchanges ignore the binding key, so it is used only where needed.
+                        filter: (rule.config.topic.is_some() || self.rules.len() > 1)
+                            .then(|| rule.series_filter()),
+                        has_routing_keys: rule.config.exchange.is_some(),
+                    }
+                }));
+            }
+        }
+        definitions
     }
 
     /// The limits on documents at the time `now_ms`.
@@ -256,11 +413,50 @@ impl Rules {
             payload: menzil_core::plain_body(message.properties(), &payload),
             headers: headers.as_deref(),
             splits_arrays: entry.splits_arrays,
+            marks_repeats: self.drops_repeats(),
         };
         match rule {
             Some(rule) => rule.mapping.append_rows(id, incoming, rows, flaws),
             None => DocumentMapping::default().append_rows(id, incoming, rows, flaws),
         }
+    }
+
+    /// Returns the rows of a message without headers, or none if no rule matches its topic.
+    pub(crate) fn sample_rows(
+        &self,
+        topic: &str,
+        payload: &[u8],
+        now_ms: u64,
+        flaws: &mut Vec<PayloadWarning>,
+    ) -> Vec<Row> {
+        let topic = topic.as_bytes();
+        let mut rows = Vec::new();
+        let (rule, source) = if let Some(rule) = self.rule_for_topic(topic) {
+            (rule, Source::Topic(topic))
+        } else if let Some(rule) = self.rule_for_key(None, topic) {
+            (
+                rule,
+                Source::Exchange {
+                    exchange: rule.exchange_name(),
+                    routing_key: topic,
+                },
+            )
+        } else {
+            return rows;
+        };
+        let incoming = IncomingMessage {
+            received_at: now_ms,
+            source,
+            payload,
+            headers: rule
+                .keeps_headers()
+                .then_some(r#"{"_headers":{},"_properties":{}}"#),
+            splits_arrays: rule.config.splits(),
+            marks_repeats: self.drops_repeats(),
+        };
+        rule.mapping
+            .append_rows(now_ms * 1000, incoming, &mut rows, flaws);
+        rows
     }
 
     fn rule_for_topic(&self, topic: &[u8]) -> Option<&Rule> {

@@ -8,14 +8,19 @@
 //! Invariant: while series are on, retention deletes no document that they have yet to count. In a
 //! cluster, the series of a majority must have counted it.
 
+mod budget;
+
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::{Series, Settings, SkippedReadings, State};
+use menzil_documents::series::{Repeats, Series, Settings, SkippedReadings, State};
 use menzil_documents::sink::{Cursor, Retention};
 use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 
+use self::budget::DiskBudget;
+use crate::alerts::writer::AlertWriter;
 use crate::writer::Target;
 
 /// How long one call counts stored documents, so that other collections are not delayed.
@@ -32,10 +37,18 @@ pub(crate) struct SeriesWriter {
     settings: Option<Settings>,
     /// For each resolution, the start of the earliest period that the last trim kept.
     cutoffs: [i64; 3],
+    budget: DiskBudget,
+    /// Whether the backfill waits for disk space.
+    is_paused: bool,
+    /// Whether the backfill counts the rest of a batch that was too much for one transaction.
+    is_finishing_batch: bool,
+    /// The recent readings, once a rule that drops repeats has needed them.
+    repeats: Option<Repeats>,
+    alerts: AlertWriter,
 }
 
 impl SeriesWriter {
-    pub(crate) fn open(target: &Target<'_>) -> Result<Self, Error> {
+    pub(crate) fn open(target: &Target<'_>, previous: &Self) -> Result<Self, Error> {
         let state = target.series()?.open()?;
         if state.as_ref().is_some_and(State::is_rebuilding) {
             target.warn(
@@ -51,7 +64,8 @@ impl SeriesWriter {
         Ok(Self {
             cutoffs,
             state,
-            settings: None,
+            alerts: previous.alerts.reopened(),
+            ..Self::default()
         })
     }
 
@@ -67,14 +81,50 @@ impl SeriesWriter {
         if settings.is_some() && !supports_sensor_readings(&target.ingest.node.catalog.read()) {
             settings = None;
         }
+        if let Some(settings) = &mut settings
+            && !menzil_node::metadata::ingest_rules::supports_device_options(
+                &target.ingest.node.catalog.read(),
+            )
+        {
+            settings.rules = None;
+        }
         if settings != self.settings
             && let Some(new) = &settings
         {
             self.state = Some(target.series()?.configure(new)?);
+            self.repeats = None;
             target.start_replication();
         }
         self.settings = settings;
+        if self.state.is_some() {
+            target.with_flaws(|flaws| {
+                flaws.series_size.get_or_insert_default();
+            });
+        }
         Ok(())
+    }
+
+    /// Applies the alerts of the rules. Call it after [`Self::configure`].
+    pub(crate) fn configure_alerts(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+    ) -> Result<(), Error> {
+        let Some(state) = &self.state else {
+            return Ok(());
+        };
+        self.alerts
+            .configure(target, state, &target.rules.alerts(), cursor)
+    }
+
+    /// Starts and ends the silences of devices.
+    pub(crate) fn review_alerts(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+    ) -> Result<(), Error> {
+        let is_counted = self.counted_id() >= cursor.last_id;
+        self.alerts.review(target, cursor, is_counted)
     }
 
     /// Whether documents up to the cursor are still to be counted.
@@ -82,15 +132,41 @@ impl SeriesWriter {
         self.settings.is_some() && self.counted_id() < cursor.last_id
     }
 
-    /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most.
-    pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<(), Error> {
+    /// Whether a backfill can continue at once.
+    pub(crate) fn can_backfill(&self, cursor: Cursor) -> bool {
+        self.is_backfilling(cursor) && !self.is_paused
+    }
+
+    /// Whether new messages must wait in the backlog, because the series would never catch up with
+    /// them otherwise.
+    pub(crate) fn delays_batches(&self, cursor: Cursor) -> bool {
+        self.is_finishing_batch && self.can_backfill(cursor)
+    }
+
+    /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most, as far as the disk has space.
+    /// Returns whether it counted any.
+    pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
         let began = Instant::now();
-        while self.is_backfilling(cursor) && began.elapsed() < BACKFILL_TIME_MAX {
-            let (state, skipped) = target.series()?.backfill(cursor.last_id)?;
+        let mut has_counted = false;
+        while self.is_backfilling(cursor)
+            && (!has_counted || began.elapsed() < BACKFILL_TIME_MAX)
+            && let Some(updates_max) = self.budget.for_backfill(target)
+        {
+            let series = target.series()?.with_updates_max(updates_max);
+            let (state, skipped) = self
+                .budget
+                .track(target, || series.backfill(cursor.last_id))?;
             self.record_progress(target, state, &skipped);
             target.start_replication();
+            has_counted = true;
         }
-        Ok(())
+        if !self.is_backfilling(cursor) {
+            self.budget = DiskBudget::default();
+            self.is_finishing_batch = false;
+        }
+        self.is_paused = self.is_backfilling(cursor) && !has_counted;
+        target.with_flaws(|flaws| flaws.are_series_paused = self.is_paused);
+        Ok(has_counted)
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
@@ -101,12 +177,22 @@ impl SeriesWriter {
         from: Cursor,
         to: Cursor,
     ) -> Result<(), Error> {
-        if self.settings.is_none() {
+        let Some(settings) = &self.settings else {
             return target
                 .sink
                 .append(&target.backlog.collection, rows, from, to);
+        };
+        let updates_max = DiskBudget::for_append(target, rows.len());
+        let series = target.series()?.with_updates_max(updates_max);
+        if settings.drops_repeats && self.repeats.is_none() {
+            self.repeats = Some(Repeats::load(series, settings)?);
         }
-        let (state, skipped) = target.series()?.append(rows, from, to)?;
+        let rows = match &mut self.repeats {
+            Some(repeats) => repeats.mark(rows),
+            None => Cow::Borrowed(rows),
+        };
+        let (state, skipped) = series.append(&rows, from, to)?;
+        self.is_finishing_batch = (from.last_id..to.last_id).contains(&state.counted_id);
         self.record_progress(target, state, &skipped);
         Ok(())
     }
@@ -121,14 +207,16 @@ impl SeriesWriter {
         let mut deleted = 0;
         let id_max = self.deletable_id_max(target);
         if retention != Retention::default() {
-            deleted += series.trim_documents(retention, id_max)?;
+            deleted += self
+                .budget
+                .track(target, || series.trim_documents(retention, id_max))?;
         }
 
         let cutoffs = target.rules.rollup_cutoffs(target.now_ms());
         let have_cutoffs_changed = self.state.is_some() && cutoffs != self.cutoffs;
         let can_expire = self.state.is_some() && cutoffs != KEEP_ALL;
         if have_cutoffs_changed || can_expire {
-            deleted += series.trim_rollups(cutoffs)?;
+            deleted += self.budget.track(target, || series.trim_rollups(cutoffs))?;
             self.cutoffs = cutoffs;
         }
         if deleted > 0 || have_cutoffs_changed {
@@ -156,6 +244,9 @@ impl SeriesWriter {
     }
 
     fn record_progress(&mut self, target: &Target<'_>, state: State, skipped: &SkippedReadings) {
+        if let Some(alerts) = state.alerts() {
+            self.alerts.record(target, alerts);
+        }
         self.state = Some(state);
         target.with_flaws(|flaws| flaws.add_skipped(skipped));
     }

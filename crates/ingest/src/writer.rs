@@ -21,15 +21,20 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
 use crate::Ingest;
+use crate::alerts::AlertStatuses;
 use crate::applied_rules::{RuleRecorder, RulesInUse};
 use crate::batch::Batch;
 use crate::cluster::Leader;
+use crate::corrections::Corrector;
 use crate::flaws::Flaws;
 use crate::rules::Rules;
 use crate::series::SeriesWriter;
 
 /// The maximum number of batches that one call of `write_batches` stores.
 const BATCHES_MAX: usize = 8;
+
+/// The time after which that call reads no further batch.
+const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The time between two checks of the retention while nothing is written.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,6 +55,7 @@ pub(crate) struct Target<'a> {
     /// The counts of problems in payloads, for all collections of the virtual host.
     pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
     pub(crate) rules_in_use: &'a RulesInUse,
+    pub(crate) alerts: &'a AlertStatuses,
 }
 
 #[derive(Default)]
@@ -64,6 +70,7 @@ pub(crate) struct Writer {
     trimmed_at: Option<Instant>,
     series: SeriesWriter,
     recorder: RuleRecorder,
+    pub(crate) corrector: Corrector,
 }
 
 impl Writer {
@@ -73,12 +80,26 @@ impl Writer {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
-        if self.recorder.record(target, cursor)? {
+        if self.corrector.is_running() {
+            self.corrector.advance(target)?;
+            // After the last step, the collection is opened again.
+            self.cursor = self.corrector.is_running().then_some(cursor);
+            return Ok(true);
+        }
+        if !self.corrector.confirm(target) {
+            self.cursor = Some(cursor);
+            return Ok(true);
+        }
+        if self
+            .recorder
+            .record(target, cursor, self.corrector.last())?
+        {
             // A restore assumes that recorded limits are applied at once.
             self.trimmed_at = None;
         }
         target.with_flaws(|flaws| flaws.set_rules(target.rules));
         self.series.configure(target)?;
+        self.series.configure_alerts(target, cursor)?;
 
         // Trim first, because on a full disk nothing can be stored until something is deleted.
         if self
@@ -87,10 +108,10 @@ impl Writer {
         {
             self.trim(target)?;
         }
-        if self.series.is_backfilling(cursor) {
-            self.series.backfill(target, cursor)?;
+        if self.series.backfill(target, cursor)? {
             self.trim(target)?;
         }
+        self.series.review_alerts(target, cursor)?;
 
         // A backfill computes the time series from documents that are already stored. Store few new
         // documents meanwhile, so that the backfill catches up.
@@ -99,24 +120,32 @@ impl Writer {
         } else {
             BATCHES_MAX
         };
-        // Sequence 0 reads from the start of the backlog.
-        let mut next_batch = target.read_batch(Sequence(0), cursor)?;
+        let began = Instant::now();
+        let mut next_batch = if self.series.delays_batches(cursor) {
+            None
+        } else {
+            // Sequence 0 reads from the start of the backlog.
+            target.read_batch(Sequence(0), cursor)?
+        };
         let mut has_more = false;
         for number in 1..=batches_max {
             let Some(batch) = next_batch.take() else {
                 break;
             };
-            if batch.has_more && number < batches_max {
+            if batch.has_more && number < batches_max && began.elapsed() < TURN_TIME_MAX {
                 next_batch = self.store_and_read_next(target, &batch, cursor)?;
             } else {
                 self.store(target, &batch, cursor)?;
             }
             cursor = batch.cursor;
             has_more = batch.has_more;
+            if self.series.delays_batches(cursor) {
+                break;
+            }
         }
         self.cursor = Some(cursor);
         let is_trim_unfinished = self.trimmed_at.is_none();
-        Ok(has_more || is_trim_unfinished || self.series.is_backfilling(cursor))
+        Ok(has_more || is_trim_unfinished || self.series.can_backfill(cursor))
     }
 
     /// Stores a batch while another thread reads and converts the next one.
@@ -135,6 +164,17 @@ impl Writer {
         })
     }
 
+    /// Whether the last correction, if there is one, survives a failover and a restore.
+    pub(crate) fn is_correction_durable(&self, ingest: &Ingest) -> bool {
+        let is_recorded = self.recorder.correction_id == self.corrector.id();
+        self.corrector.is_confirmed() && (is_recorded || !ingest.records_applied_rules())
+    }
+
+    /// Returns the id of the last document that the series have counted, or 0.
+    pub(crate) fn counted_id(&self) -> u64 {
+        self.series.counted_id()
+    }
+
     /// Makes the next call of `write_batches` read the sink's cursor again.
     pub(crate) fn invalidate_cursor(&mut self) {
         self.cursor = None;
@@ -151,7 +191,13 @@ impl Writer {
         }
         target.if_clustered(|leader| leader.catch_up(backlog, self.last_settled_sequence))?;
         let cursor = self.reconcile(target)?;
-        self.series = SeriesWriter::open(target)?;
+        self.corrector.open(target)?;
+        if self.corrector.is_running() {
+            // This creates missing tables, but applies no retention.
+            target.series()?.open()?;
+        } else {
+            self.series = SeriesWriter::open(target, &self.series)?;
+        }
         target
             .if_clustered(|leader| leader.mark_opened(backlog, cursor, self.series.counted_id()))?;
         Ok(cursor)
@@ -202,6 +248,7 @@ impl Writer {
                 .iter()
                 .filter_map(|(flaw, row)| Some((*flaw, &*batch.rows.get(*row)?.topic)));
             target.with_flaws(|totals| totals.add(batch.rows.len(), flaws));
+            target.with_flaws(|totals| totals.examine(target.rules, &batch.rows));
         }
         if !batch.damaged.is_empty() {
             target.warn("messages for the collection cannot be read and are dropped");

@@ -6,21 +6,25 @@
 //! [`Flaws`] counts a collection's recent problems. A *finding* describes a problem and suggests a
 //! fix.
 
+use menzil_documents::series::topic_series_max;
 use menzil_ingest::Ingest;
-use menzil_ingest::flaws::{FlawCounter, Flaws};
+use menzil_ingest::flaws::{FlawCounter, Flaws, skips};
 use menzil_ingest::rules::Rules;
 
 use super::Host;
 use super::finding::{Finding, Kind};
 use super::report::Report;
-use super::words::{format_count, format_number, quoted};
+use super::words::{format_count, format_duration, format_number, quoted};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     for (name, flaws) in ingest.flaws(host.shard) {
         let name = name.as_str();
         let findings = [
             payload_finding(name, &flaws),
+            skip_finding(name, &flaws),
+            clock_finding(name, &flaws),
             series_limit_finding(name, &flaws),
+            flaws.are_series_paused.then(|| series_paused_finding(name)),
         ];
         for finding in findings.into_iter().flatten() {
             report.add(host.audience(), finding);
@@ -53,7 +57,7 @@ fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     add(
         &flaws.invalid_times,
         "reading",
-        "with a missing, unreadable or implausible time",
+        "with a missing, unreadable, implausible or too old time",
         "Correct the devices' clocks or the rule's `time_field`. These documents have their \
              arrival time, and the reason in `_time_error`.",
     );
@@ -61,7 +65,7 @@ fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
         &flaws.unsplit_arrays,
         "array",
         "too long to be split",
-        "Send at most 10,000 elements in one message.",
+        "Send at most 10,000 elements in one message, or fewer if they share large fields.",
     );
     if texts.is_empty() {
         return None;
@@ -80,24 +84,94 @@ fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     ))
 }
 
+fn skip_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
+    let mut texts = Vec::new();
+    let mut fixes = Vec::new();
+    for (skip, examples) in flaws.skips.recent() {
+        let (what, fix) = skips::describe(skip);
+        let examples: Vec<_> = examples
+            .iter()
+            .map(|example| format!("{} from {}", quoted(&example.field), quoted(&example.topic)))
+            .collect();
+        texts.push(format!("{what}, such as {}", examples.join(", ")));
+        fixes.push(fix);
+    }
+    if texts.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "The series of collection {} skip {}. The documents are stored.",
+        quoted(name),
+        texts.join("; and ")
+    );
+    let fix = format!(
+        "{} `menzil documents preview` shows the result of a changed ingest rule.",
+        fixes.join(" ")
+    );
+    Some(Finding::new(Kind::SkippedValues, name, text, fix))
+}
+
+fn clock_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
+    const NAMED_MAX: usize = 5;
+    let offsets = flaws.clocks.offsets();
+    if offsets.is_empty() {
+        return None;
+    }
+    let describe = |(topic, offset_ms): &(&str, i64)| {
+        let minutes = (offset_ms.unsigned_abs() + 30_000) / 60_000;
+        let direction = if *offset_ms > 0 { "ahead" } else { "behind" };
+        format!(
+            "{} is {} {direction}",
+            quoted(topic),
+            format_duration(minutes * 60)
+        )
+    };
+    let named: Vec<_> = offsets.iter().take(NAMED_MAX).map(describe).collect();
+    let text = format!(
+        "Collection {} has {} whose clock is off: {}. Their readings count at the wrong time.",
+        quoted(name),
+        format_count(offsets.len() as u64, "device"),
+        named.join(", ")
+    );
+    let fix = "If the devices send local time, set `timezone` in their ingest rule, with one rule for \
+               each zone. Otherwise, correct their clocks. If their readings always arrive late, \
+               allow for that with `max_lateness_seconds`.";
+    Some(Finding::new(Kind::DeviceClock, name, text, fix.to_owned()))
+}
+
+fn series_paused_finding(name: &str) -> Finding {
+    let text = format!(
+        "Collection {} has paused its series, because their rollups would fill the disk. Its \
+         documents are still stored, but series queries, alerts on readings and the retention of \
+         documents wait.",
+        quoted(name)
+    );
+    let fix = "Add disk space, or lower the rule's `quarter_hour_max_age_seconds`, \
+               `hour_max_age_seconds` and `day_max_age_seconds`, which deletes older rollups.";
+    Finding::new(Kind::SeriesPaused, name, text, fix.to_owned()).serious_if(true)
+}
+
 fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let skipped = &flaws.skipped_readings;
     if skipped.recent() == 0 {
         return None;
     }
+    let series_max = Rules::new(&flaws.rules, name).series_max();
     let rules: Vec<_> = flaws.rules.iter().map(|rule| quoted(rule.name())).collect();
     let text = format!(
         "Collection {} (ingest rule {}) has recently left {} out of its series, {}. Their \
-         documents are stored. It can have {} series, for 1,000 fields of a document, with names of \
-         255 bytes and topics of 1,024.",
+         documents are stored. It can have {} series, and {} for one topic or device. A document \
+         can have 1,000 fields, with names of 255 bytes and topics of 1,024.",
         quoted(name),
         rules.join(", "),
         format_count(skipped.recent(), "reading"),
         examples(skipped),
-        format_number(Rules::new(&flaws.rules, name).series_max()),
+        format_number(series_max),
+        format_number(topic_series_max(series_max)),
     );
     let fix = "Raise the rule's `series_max`. If these topics or their field names keep changing, \
-               narrow the rule instead.";
+               narrow the rule or set its `fields` instead. `menzil documents delete-series` \
+               deletes unwanted series with their rollups.";
     Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
 }
 

@@ -15,7 +15,9 @@ mod rates;
 
 pub(super) use access::{Definitions, Parameter, Permission, TopicPermission, User, VirtualHost};
 pub(super) use clients::{Channel, Connection, Consumer};
-pub(super) use ingest::{IngestRule, SeriesBucket, SeriesFields, SeriesValue};
+pub(super) use ingest::{
+    IngestPreview, IngestRule, SeriesBucket, SeriesExcursions, SeriesFields, SeriesValue,
+};
 pub(super) use list::Listing;
 pub(super) use node::{AnyNode, HealthCheck, NodeMemory, Overview, Replica};
 pub(super) use objects::{Exchange, Queue};

@@ -202,6 +202,9 @@ fn reword_serde_error(key: &str, is_list: bool, message: &str) -> String {
     let Some((found, expected)) = message.rsplit_once(", expected ") else {
         return format!("{key}: {message}");
     };
+    if is_list && let Some(name) = found.strip_prefix("unknown field ") {
+        return format!("unknown setting {name} in {key}: write {expected}");
+    }
     if found.starts_with("unknown field") {
         return format!("unknown setting {key}: write {expected}");
     }
@@ -210,6 +213,12 @@ fn reword_serde_error(key: &str, is_list: bool, message: &str) -> String {
         "a string" | "path string" => "text in quotes",
         "a sequence" => "a list, such as [\"a\", \"b\"]",
         "i64" => "a whole number",
+        "a JSON number" => {
+            return format!(
+                "{key} has {} where a number is expected",
+                found.trim_start_matches("invalid type: ")
+            );
+        }
         "u16" => "a whole number from 0 to 65535",
         "u32" => "a whole number from 0 to 4294967295",
         "u64" | "usize" => "a whole number that is not negative",

@@ -10,6 +10,8 @@ use menzil_model::{CollectionName, Name, TopicLevels};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
+use super::ingest_field::{IngestField, check_fields, check_path};
+use super::reading_alert::ReadingAlert;
 use super::rules::Rule as ValidValues;
 use super::text::parse_boolean;
 use super::{Settings, Size};
@@ -89,6 +91,45 @@ pub struct IngestRule {
     #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub day_max_age_seconds: Option<u64>,
+    /// The zone of a time without an offset, such as `Europe/Istanbul`. Default UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timezone: Option<String>,
+    /// A device's time that is older than this at its arrival is replaced by the arrival time.
+    #[serde(default, deserialize_with = "deserialize_number")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_lateness_seconds: Option<u64>,
+    /// The dotted path of the device's name, which is appended to the topic of its series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device_field: Option<String>,
+    /// The dotted path of an array whose elements become documents. It implies `split`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split_path: Option<String>,
+    /// Whether payloads are resolved as RFC 8428 describes. It implies `split`.
+    #[serde(default, deserialize_with = "deserialize_boolean")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub senml: Option<bool>,
+    /// Whether a number in a string is a reading.
+    #[serde(default, deserialize_with = "deserialize_boolean")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text_numbers: Option<bool>,
+    /// Whether a boolean is a reading of 1 or 0.
+    #[serde(default, deserialize_with = "deserialize_boolean")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub booleans: Option<bool>,
+    /// Whether each element of an array of up to 16 values is a reading.
+    #[serde(default, deserialize_with = "deserialize_boolean")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub arrays: Option<bool>,
+    /// The fields that have series, with their valid ranges. Default all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fields: Option<Vec<IngestField>>,
+    /// Whether the series leave out a document that repeats a recent one.
+    #[serde(default, deserialize_with = "deserialize_boolean")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drop_repeats: Option<bool>,
+    /// The limits on the readings and the silence of each device.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alerts: Option<Vec<ReadingAlert>>,
 }
 
 /// What happens to a message when its collection's backlog is full.
@@ -163,10 +204,46 @@ impl IngestRule {
         let flags = [self.keep_headers, self.split, self.series];
         texts.iter().any(|text| text.is_some())
             || flags.iter().any(Option::is_some)
+            || self.has_device_options()
             || self
                 .series_limits()
                 .iter()
                 .any(|(_, limit)| limit.is_some())
+    }
+
+    /// Whether the rule sets an option that release 0.3.0 cannot read.
+    pub fn has_device_options(&self) -> bool {
+        self.has_payload_options() || self.drop_repeats.is_some() || self.alerts.is_some()
+    }
+
+    /// Whether the rule sets such an option that says how its payloads are read.
+    pub fn has_payload_options(&self) -> bool {
+        let texts = [&self.timezone, &self.device_field, &self.split_path];
+        let flags = [self.senml, self.text_numbers, self.booleans, self.arrays];
+        texts.iter().any(|text| text.is_some())
+            || flags.iter().any(Option::is_some)
+            || self.max_lateness_seconds.is_some()
+            || self.fields.is_some()
+    }
+
+    /// Removes the options that release 0.3.0 cannot read.
+    pub fn remove_device_options(&mut self) {
+        self.timezone = None;
+        self.max_lateness_seconds = None;
+        self.device_field = None;
+        self.split_path = None;
+        self.senml = None;
+        self.text_numbers = None;
+        self.booleans = None;
+        self.arrays = None;
+        self.fields = None;
+        self.drop_repeats = None;
+        self.alerts = None;
+    }
+
+    /// Whether the elements of an array become documents.
+    pub fn splits(&self) -> bool {
+        self.split == Some(true) || self.split_path.is_some() || self.senml == Some(true)
     }
 
     /// Checks the rule on its own.
@@ -188,7 +265,39 @@ impl IngestRule {
             _ => return Err("specify either topic, or exchange and binding_key".to_owned()),
         }
         self.check_limits()?;
-        self.check_document_fields()
+        self.check_document_fields()?;
+        self.check_device_options()
+    }
+
+    fn check_device_options(&self) -> Result<(), String> {
+        if let Some(zone) = &self.timezone
+            && menzil_parse::time::parse_zone(zone).is_err()
+        {
+            return Err(format!(
+                "timezone {zone:?} is unknown: use a name such as Europe/Istanbul, or an offset \
+                 such as +03:00"
+            ));
+        }
+        self.fields.as_deref().map_or(Ok(()), check_fields)?;
+        let alerts = self.alerts.as_deref().unwrap_or_default();
+        ReadingAlert::check_all(alerts)?;
+
+        let is_senml = self.senml == Some(true);
+        let has_time_field = self.time_field.is_some();
+        let conflict = if is_senml && (has_time_field || self.device_field.is_some()) {
+            "senml reads the time and the device itself: omit time_field and device_field"
+        } else if self.timezone.is_some() && !has_time_field {
+            "timezone needs time_field"
+        } else if self.max_lateness_seconds.is_some() && !has_time_field && !is_senml {
+            "max_lateness_seconds needs time_field or senml"
+        } else if self.split == Some(false) && self.splits() {
+            "split_path and senml split arrays: omit split, or set it to true"
+        } else if !alerts.is_empty() && self.series != Some(true) {
+            "alerts need series: set series to true"
+        } else {
+            return Ok(());
+        };
+        Err(conflict.to_owned())
     }
 
     fn check_limits(&self) -> Result<(), String> {
@@ -200,7 +309,8 @@ impl IngestRule {
                 "series_max must be from 1 to {SERIES_MAX}, or omitted"
             ));
         }
-        for (key, limit) in self.limits() {
+        let lateness = ("max_lateness_seconds", self.max_lateness_seconds);
+        for (key, limit) in self.limits().chain([lateness]) {
             if limit.is_some_and(|limit| !(1..=LIMIT_MAX).contains(&limit)) {
                 return Err(format!("{key} must be from 1 to {LIMIT_MAX}, or omitted"));
             }
@@ -208,17 +318,16 @@ impl IngestRule {
         Ok(())
     }
 
-    /// Checks `time_field` and `topic_levels`.
+    /// Checks the dotted paths and `topic_levels`.
     fn check_document_fields(&self) -> Result<(), String> {
-        let is_path = |path: &String| {
-            (1..=Name::BYTES_MAX).contains(&path.len())
-                && !path.contains(char::is_control)
-                && !path.starts_with('$')
-        };
-        if let Some(field) = &self.time_field
-            && !is_path(field)
-        {
-            return Err("time_field must be the name or dotted path of a field, without `$`, of 1 to 255 bytes".to_owned());
+        for (key, path) in [
+            ("time_field", &self.time_field),
+            ("device_field", &self.device_field),
+            ("split_path", &self.split_path),
+        ] {
+            if let Some(path) = path {
+                check_path(key, path)?;
+            }
         }
         if let Some(levels) = &self.topic_levels {
             let parsed: TopicLevels = levels
@@ -282,10 +391,11 @@ impl IngestRule {
         if *collection != other.collection {
             return Some("name collections that differ only in case: rename one".to_owned());
         }
-        if self.split.unwrap_or(false) != other.split.unwrap_or(false) {
+        if self.splits() != other.splits() {
             return Some(format!(
-                "give collection {collection} different values of split: use two collections, or \
-                 delete the other rule and set it again with the same value"
+                "give collection {collection} different values of split, which split_path and \
+                 senml imply: use two collections, or delete the other rule and set it again with \
+                 the same value"
             ));
         }
         let key = self.conflicting_key(other)?;
@@ -305,6 +415,8 @@ impl IngestRule {
             Some("overflow")
         } else if are_set_and_differ(self.series, other.series) {
             Some("series")
+        } else if are_set_and_differ(self.drop_repeats, other.drop_repeats) {
+            Some("drop_repeats")
         } else {
             None
         }
@@ -413,13 +525,17 @@ fn parse_short_rule(text: &str) -> Result<IngestRule, String> {
 pub(super) fn rule_for_key(key: &str) -> Result<ValidValues, String> {
     match key {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
-        | "topic_levels" => Ok(ValidValues::Text),
-        "keep_headers" | "split" | "series" => Ok(ValidValues::Boolean),
+        | "topic_levels" | "timezone" | "device_field" | "split_path" => Ok(ValidValues::Text),
+        "keep_headers" | "split" | "series" | "senml" | "text_numbers" | "booleans" | "arrays"
+        | "drop_repeats" => Ok(ValidValues::Boolean),
+        "fields" => Ok(ValidValues::Rules("ingest_rules.fields")),
+        "alerts" => Ok(ValidValues::Rules("ingest_rules.alerts")),
         "max_bytes" => Ok(ValidValues::Bytes(1, LIMIT_MAX)),
         "series_max" => Ok(ValidValues::Number(1, SERIES_MAX)),
         "max_age_seconds"
         | "max_documents"
         | "backlog_max"
+        | "max_lateness_seconds"
         | "quarter_hour_max_age_seconds"
         | "hour_max_age_seconds"
         | "day_max_age_seconds" => Ok(ValidValues::Number(1, LIMIT_MAX)),
@@ -427,7 +543,9 @@ pub(super) fn rule_for_key(key: &str) -> Result<ValidValues, String> {
         _ => Err(
             "valid rule settings are name, vhost, collection, topic, exchange, binding_key, \
              max_age_seconds, max_documents, max_bytes, backlog_max, overflow, time_field, \
-             topic_levels, keep_headers, split, series, series_max, \
+             topic_levels, keep_headers, split, timezone, max_lateness_seconds, device_field, \
+             split_path, senml, text_numbers, booleans, arrays, fields, drop_repeats, alerts, \
+             series, series_max, \
              quarter_hour_max_age_seconds, hour_max_age_seconds and day_max_age_seconds"
                 .to_owned(),
         ),

@@ -10,7 +10,9 @@
 mod cells;
 mod chart;
 mod clock;
+mod corrections;
 mod export;
+mod preview;
 mod request;
 mod series;
 pub(super) mod show;
@@ -94,6 +96,10 @@ enum Action {
     ///
     /// The collection's rule needs `series = true`.
     Latest(series::Latest),
+    /// Show what an ingest rule makes of a sample message
+    ///
+    /// It prints the documents, their readings and what is skipped. Nothing is stored.
+    Preview(preview::Preview),
     /// Run a read-only SQL query (SQLite only)
     ///
     /// Each collection is a table with `id`, `topic`, `received_at` and `doc`.
@@ -112,6 +118,18 @@ enum Action {
     /// incomplete.
     #[command(verbatim_doc_comment)]
     Export(export::Arguments),
+    /// Delete documents, and remove their readings from the series
+    ///
+    /// All conditions must hold. Times are those of the devices.
+    DeleteReadings(corrections::DeleteReadings),
+    /// Delete series, or a range of time from them
+    ///
+    /// The documents are kept. Times must be whole quarter hours.
+    DeleteSeries(corrections::DeleteSeries),
+    /// Compute the series again under the current rule
+    ///
+    /// Rollups that are older than the documents are kept.
+    RebuildSeries(corrections::Correction),
     /// Become the owner of the virtual host's PostgreSQL schema
     ///
     /// Run it on a restored or moved broker, after the original one has stopped. Check its ingest
@@ -143,12 +161,16 @@ impl Arguments {
             }
             Action::Series(series) => series.run(&server)?,
             Action::Latest(latest) => latest.run(&server)?,
+            Action::Preview(preview) => preview.run(&server)?,
             Action::Sql { query, json } => {
                 let route = ["sql", &server.vhost];
                 let result = server.client.post(&route, &json!({ "query": query }));
                 show::print_rows(&result.map_err(|error| server.explain_error(error))?, json);
             }
             Action::Export(arguments) => arguments.run(&server)?,
+            Action::DeleteReadings(deletion) => deletion.run(&server)?,
+            Action::DeleteSeries(deletion) => deletion.run(&server)?,
+            Action::RebuildSeries(correction) => correction.rebuild(&server)?,
             Action::TakeOver => {
                 server
                     .client

@@ -6,25 +6,29 @@
 use std::fmt::Write as _;
 
 use menzil_model::TopicLevels;
-use serde_json::value::RawValue;
 
+use super::clock::DeviceClock;
 use super::json::{self, Json};
+use super::senml::{self, Pack};
+use super::split::{self, REPEATED_BYTES_MAX};
 use super::{RESERVED, Row, Source, from_json, from_non_json, leaves, name_text, parse};
-use crate::time;
 
-/// The longest array that is split. A longer one is stored as one document.
-const ELEMENTS_MAX: usize = 10_000;
-
-/// The most bytes that the documents of a split array may repeat. If the copies of the topic exceed
-/// this limit, the array is not split. If the copies of the headers exceed it, only the first
-/// document gets the headers.
-const REPEATED_BYTES_MAX: usize = 8 << 20;
+/// The paths of the device and the time in the document of a record of RFC 8428.
+pub const SENML_DEVICE_FIELD: &str = senml::DEVICE;
+/// See [`SENML_DEVICE_FIELD`].
+pub const SENML_TIME_FIELD: &str = senml::TIME;
 
 /// The settings of an ingest rule that add fields to documents. The default adds none.
 #[derive(Clone, Debug, Default)]
 pub struct DocumentMapping {
     /// The dotted path of the device's time, which becomes `_time`.
     pub time_field: Option<String>,
+    /// How that time is read.
+    pub clock: DeviceClock,
+    /// The dotted path of the array that is split, unless the payload is an array itself.
+    pub split_path: Option<String>,
+    /// Whether records of RFC 8428 are resolved into `_senml`.
+    pub is_senml: bool,
     /// The levels of the topic that become fields.
     pub topic_levels: Option<TopicLevels>,
 }
@@ -42,6 +46,8 @@ pub struct IncomingMessage<'a> {
     pub headers: Option<&'a str>,
     /// Whether each element of an array becomes a document.
     pub splits_arrays: bool,
+    /// Whether the collection marks repeated documents with `_repeat`.
+    pub marks_repeats: bool,
 }
 
 /// A problem with a message that does not prevent storing it.
@@ -75,29 +81,28 @@ impl DocumentMapping {
         let topic = name_text(name);
         let levels = self.topic_levels.as_ref();
         let mut builder = RowBuilder {
-            time_field: self.time_field.as_deref(),
+            mapping: self,
+            pack: Pack::default(),
             message,
             levels: levels.map_or_else(Vec::new, |levels| levels.extract(&topic, separator)),
             headers: headers.as_ref(),
         };
 
-        let elements: Vec<&RawValue> = match &json {
-            Some(json) if message.splits_arrays && json.text.starts_with('[') => {
-                serde_json::from_str(&json.text).unwrap_or_default()
+        let elements = match &json {
+            Some(json) if message.splits_arrays => {
+                split::elements(json, self.split_path.as_deref(), topic.len())
             }
-            Some(_) | None => Vec::new(),
+            Some(_) | None => Some(Vec::new()),
         };
-        // The decision to split depends on the message alone, so that any node of a cluster assigns
-        // the same ids. Each row has the topic twice: in a column and in the document.
-        let repeated_bytes = elements.len() * 2 * topic.len();
-        if elements.len() > ELEMENTS_MAX || repeated_bytes > REPEATED_BYTES_MAX {
+        let elements = elements.unwrap_or_else(|| {
             warnings.push(PayloadWarning::ArrayTooLong);
-        } else if !elements.is_empty() {
+            Vec::new()
+        });
+        if !elements.is_empty() {
             let header_bytes = headers.as_ref().map_or(0, |json| json.text.len());
             let repeats_headers = elements.len() * header_bytes <= REPEATED_BYTES_MAX;
             for (index, element) in (0..).zip(elements) {
-                let json = Json::parse(element.get());
-                rows.push(builder.build_row(id + index, json, Some(index), warnings));
+                rows.push(builder.build_row(id + index, Some(element), Some(index), warnings));
                 if !repeats_headers {
                     builder.headers = None;
                 }
@@ -116,9 +121,22 @@ pub fn element_index(row: &Row) -> Option<u64> {
     index.parse().ok()
 }
 
+/// Returns the `_time` of a document that has just been made under a rule with a time field, unless
+/// that is its arrival time.
+pub fn device_time(row: &Row) -> Option<i64> {
+    // The broker writes `_time` after the payload's fields, so the JSON need not be parsed.
+    let (_, rest) = row.doc.rsplit_once(r#""_time":"#)?;
+    let (time, rest) = rest.split_once(',')?;
+    if rest.starts_with(r#""_time_error""#) {
+        return None;
+    }
+    time.parse().ok()
+}
+
 /// Builds the rows of one message.
 struct RowBuilder<'a> {
-    time_field: Option<&'a str>,
+    mapping: &'a DocumentMapping,
+    pack: Pack,
     message: IncomingMessage<'a>,
     /// The field name and the text of each topic level that becomes a field.
     levels: Vec<(&'a str, &'a str)>,
@@ -129,7 +147,7 @@ impl RowBuilder<'_> {
     /// Builds one row. `json` is `None` if the payload is not JSON, and `element` is the position
     /// in a split array.
     fn build_row(
-        &self,
+        &mut self,
         id: u64,
         json: Option<Json>,
         element: Option<u64>,
@@ -141,18 +159,24 @@ impl RowBuilder<'_> {
             payload,
             ..
         } = self.message;
+        let record = match &json {
+            Some(json) if self.mapping.is_senml => self.pack.resolve(json, received_at),
+            Some(_) | None => None,
+        };
         let time = self
+            .mapping
             .time_field
-            .map(|field| self.device_time(field, json.as_ref()));
+            .as_ref()
+            .map(|field| self.device_time(field, record.as_ref().or(json.as_ref())));
         let mut doc = if let Some(json) = json {
             from_json(json, |key| self.adds_field(key))
         } else {
             let looks_like_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
-            warnings.push(if looks_like_json {
-                PayloadWarning::InvalidJson
-            } else {
-                PayloadWarning::NotJson
-            });
+            if looks_like_json {
+                warnings.push(PayloadWarning::InvalidJson);
+            } else if leaves::parse_printed(payload).is_none() {
+                warnings.push(PayloadWarning::NotJson);
+            }
             from_non_json(payload)
         };
 
@@ -161,6 +185,9 @@ impl RowBuilder<'_> {
             doc.push(',');
         }
         self.push_levels_and_headers(&mut doc);
+        for (_, member) in record.iter().flat_map(Json::members) {
+            doc.extend([member, ","]);
+        }
         let _ = match time {
             Some(Ok(time)) => write!(doc, r#""_time":{time},"#),
             Some(Err(reason)) => {
@@ -190,7 +217,9 @@ impl RowBuilder<'_> {
     /// Whether the broker adds a field of this name to the document.
     fn adds_field(&self, key: &str) -> bool {
         RESERVED.contains(&key)
-            || (self.time_field.is_some() && ["_time", "_time_error"].contains(&key))
+            || (self.mapping.is_senml && key == "_senml")
+            || (self.message.marks_repeats && key == "_repeat")
+            || (self.mapping.time_field.is_some() && ["_time", "_time_error"].contains(&key))
             || (self.message.headers.is_some() && ["_headers", "_properties"].contains(&key))
             || (self.message.splits_arrays && key == "_element")
             || self.levels.iter().any(|(name, _)| *name == key)
@@ -203,18 +232,13 @@ impl RowBuilder<'_> {
         for json in json.into_iter().chain(self.headers) {
             leaves::for_each_leaf(&json.text, &mut String::new(), &mut |path, leaf| {
                 if path == field {
-                    time = leaf.to_time_ms().ok_or("unreadable");
+                    time = self.mapping.clock.read(leaf, self.message.received_at);
                 }
             });
             if time.is_ok() {
                 break;
             }
         }
-        let is_plausible = time::is_plausible(time?, self.message.received_at);
-        if is_plausible {
-            time
-        } else {
-            Err("implausible")
-        }
+        time
     }
 }

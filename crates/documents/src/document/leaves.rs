@@ -4,26 +4,75 @@
 use std::fmt;
 
 use jiff::tz::TimeZone;
-use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
+use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess};
+use serde_json::value::RawValue;
 
 use crate::time;
+
+/// The longest array whose elements can have series.
+pub(crate) const SHORT_ARRAY_MAX: usize = 16;
+
+/// The longest text that is read as a number, including its padding.
+pub(crate) const PRINTED_NUMBER_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Leaf<'a> {
     Number(f64),
+    /// A whole number that is not negative. A float would round a long serial number.
+    Unsigned(u64),
     Text(&'a str),
-    Other,
+    Boolean(bool),
+    /// The first elements of an array, which are at most one more than [`SHORT_ARRAY_MAX`].
+    Array(&'a [&'a RawValue]),
+    Null,
 }
 
 impl Leaf<'_> {
     /// Reads the leaf as a time, in milliseconds since 1970. A text without an offset is in UTC.
     pub(crate) fn to_time_ms(self) -> Option<i64> {
+        if let Self::Text(text) = self {
+            return time::parse(text, &TimeZone::UTC);
+        }
+        time::from_epoch(self.to_number()?)
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "series have 64-bit floats")]
+    pub(crate) fn to_number(self) -> Option<f64> {
         match self {
-            Self::Number(number) => time::from_epoch(number),
-            Self::Text(text) => time::parse(text, &TimeZone::UTC),
-            Self::Other => None,
+            Self::Number(number) => Some(number),
+            Self::Unsigned(number) => Some(number as f64),
+            Self::Text(_) | Self::Boolean(_) | Self::Array(_) | Self::Null => None,
         }
     }
+}
+
+/// Reads a number as firmware prints it. It may have a plus sign, leading zeros, white space around
+/// it, and NUL bytes after it.
+pub(crate) fn parse_printed(bytes: &[u8]) -> Option<f64> {
+    if bytes.len() > PRINTED_NUMBER_BYTES_MAX {
+        return None;
+    }
+    let text = str::from_utf8(bytes).ok()?.trim_ascii_start();
+    let text = text.trim_end_matches(['\0', ' ', '\t', '\r', '\n']);
+    let number: f64 = text.parse().ok()?;
+    // Adding zero turns a negative zero into zero, as in a document.
+    number.is_finite().then_some(number + 0.0)
+}
+
+/// Returns the string or number at a dotted path, as text.
+pub(crate) fn text_at(json: &str, wanted_path: &str) -> Option<String> {
+    let mut found = None;
+    for_each_leaf(json, &mut String::new(), &mut |path, leaf| {
+        if path == wanted_path {
+            found = match leaf {
+                Leaf::Text(text) => Some(text.to_owned()),
+                Leaf::Number(number) => Some(number.to_string()),
+                Leaf::Unsigned(number) => Some(number.to_string()),
+                Leaf::Boolean(_) | Leaf::Array(_) | Leaf::Null => None,
+            };
+        }
+    });
+    found
 }
 
 /// Calls `on_leaf` with every leaf and its dotted path, for which `path` is the buffer.
@@ -77,9 +126,9 @@ impl<'de> serde::de::Visitor<'de> for LeafVisitor<'_> {
         self.visit_f64(number as f64)
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "series have 64-bit floats")]
-    fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<(), E> {
-        self.visit_f64(number as f64)
+    fn visit_u64<E>(self, number: u64) -> Result<(), E> {
+        (self.on_leaf)(self.path, Leaf::Unsigned(number));
+        Ok(())
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
@@ -88,17 +137,24 @@ impl<'de> serde::de::Visitor<'de> for LeafVisitor<'_> {
     }
 
     fn visit_unit<E>(self) -> Result<(), E> {
-        (self.on_leaf)(self.path, Leaf::Other);
+        (self.on_leaf)(self.path, Leaf::Null);
         Ok(())
     }
 
-    fn visit_bool<E: serde::de::Error>(self, _: bool) -> Result<(), E> {
-        self.visit_unit()
+    fn visit_bool<E>(self, value: bool) -> Result<(), E> {
+        (self.on_leaf)(self.path, Leaf::Boolean(value));
+        Ok(())
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<(), A::Error> {
-        IgnoredAny::deserialize(serde::de::value::SeqAccessDeserializer::new(items))?;
-        self.visit_unit()
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        let mut first_elements = Vec::new();
+        while let Some(element) = items.next_element::<&RawValue>()? {
+            if first_elements.len() <= SHORT_ARRAY_MAX {
+                first_elements.push(element);
+            }
+        }
+        (self.on_leaf)(self.path, Leaf::Array(&first_elements));
+        Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {

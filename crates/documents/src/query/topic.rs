@@ -19,19 +19,7 @@ impl TopicFilter {
     }
 
     pub(super) fn matches(&self, topic: &str) -> bool {
-        // A leading wildcard does not match a topic name that starts with `$` (MQTT-4.7.2-1).
-        if topic.starts_with('$') && self.0.starts_with(['+', '#']) {
-            return false;
-        }
-        let mut levels = topic.split('/');
-        for wanted in self.0.split('/') {
-            match levels.next() {
-                _ if wanted == "#" => return true,
-                Some(level) if wanted == "+" || wanted == level => {}
-                _ => return false,
-            }
-        }
-        levels.next().is_none()
+        crate::document::filter_matches(&self.0, topic)
     }
 
     /// The only topic that matches, if there are no wildcards.

@@ -6,20 +6,26 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::alerts::AlertState;
 use super::limits::EarlierLimits;
+use super::reading_rule::{ReadingRule, RuleHistory};
 
 /// The number of earlier values of `time_fields` that are kept. Queries need them when they compute
 /// their result from old documents instead of rollups.
 const HISTORY_MAX: usize = 16;
 
 /// The settings of a collection's series, which come from its ingest rules.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The paths of the fields in which a device reports the time of its readings, for documents
     /// without `_time`. These fields get no series.
     pub time_fields: Vec<String>,
+    /// How documents are read, or `None` while a member runs release 0.3.0.
+    pub rules: Option<Vec<ReadingRule>>,
     /// The limit on the number of series.
     pub series_max: u64,
+    /// Whether new documents are checked for [repeats](super::Repeats).
+    pub drops_repeats: bool,
 }
 
 /// The state of one collection's series. It is a row of the table `_rollups`.
@@ -42,8 +48,17 @@ pub(super) struct Details {
     /// The history of [`Settings::time_fields`]. Each element has a document id, and the fields
     /// that apply to the documents after that id.
     pub(super) time_fields: Vec<(u64, Vec<String>)>,
+    /// The history of [`Settings::rules`].
+    #[serde(default, skip_serializing_if = "RuleHistory::is_empty")]
+    pub(super) rules: RuleHistory,
     pub(super) series_max: u64,
     pub(super) series_count: u64,
+    /// The document after which each topic gets only a share of `series_max`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) shares_after: Option<u64>,
+    /// Whether documents may have been marked as repeats.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) skips_repeats: bool,
     /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
     /// The earliest and the latest time of a reading.
@@ -56,9 +71,17 @@ pub(super) struct Details {
     /// The limits that have ended, the oldest first. Release 0.3.0 ignores them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier_limits: Vec<EarlierLimits>,
+    /// The alerts, which are copied separately from the settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) alerts: Option<AlertState>,
 }
 
 impl State {
+    /// Returns the state of the alerts, or `None` if the collection has never had any.
+    pub fn alerts(&self) -> Option<&AlertState> {
+        self.details.alerts.as_ref()
+    }
+
     /// The earliest and the latest time for which there can be rollups.
     pub fn time_range(&self) -> Option<(i64, i64)> {
         let start = self.details.starts.into_iter().min()?;
@@ -84,8 +107,33 @@ impl State {
             time_fields.drain(..time_fields.len().saturating_sub(HISTORY_MAX));
             time_fields.push((self.counted_id, settings.time_fields.clone()));
         }
+        if let Some(rules) = &settings.rules {
+            self.details.rules.set(self.counted_id, rules);
+        }
         self.details.series_max = settings.series_max;
+        self.details.skips_repeats |= settings.drops_repeats;
+        // The settings have rules once no member runs release 0.3.0, which has no shares.
+        if settings.rules.is_some() {
+            self.details.shares_after.get_or_insert(self.counted_id);
+        }
         self.has_gap = false;
+    }
+
+    /// Makes the settings apply to all documents. The time of those up to `last_id` is then read
+    /// from their time field again, instead of `_time`.
+    pub(super) fn reinterpret(&mut self, settings: &Settings, last_id: u64) {
+        self.details.time_fields = vec![(0, settings.time_fields.clone())];
+        self.details.skips_repeats = settings.drops_repeats;
+        if let Some(rules) = &settings.rules {
+            self.details.rules = RuleHistory::default();
+            self.details.rules.set(0, rules);
+            self.details.rules.outdated_id = last_id;
+        }
+    }
+
+    /// Whether the topic of a series can differ from that of its documents.
+    pub(super) fn has_devices(&self) -> bool {
+        self.details.rules.has_devices()
     }
 
     /// Copies the settings and the retention times from the state on another node or in a backup.
@@ -93,7 +141,10 @@ impl State {
         self.details
             .time_fields
             .clone_from(&source.details.time_fields);
+        self.details.rules.clone_from(&source.details.rules);
         self.details.series_max = source.details.series_max;
+        self.details.shares_after = source.details.shares_after;
+        self.details.skips_repeats = source.details.skips_repeats;
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
         self.details

@@ -87,8 +87,10 @@ fn most_pages_of_rollups_stay_the_same_and_restore_the_series() {
     });
     source
         .configure(&Settings {
+            rules: None,
             time_fields: Vec::new(),
             series_max: 10,
+            drops_repeats: false,
         })
         .unwrap();
     append(source, 1..4000);

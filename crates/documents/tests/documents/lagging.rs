@@ -13,8 +13,10 @@ const DAY_MS: i64 = 86_400_000;
 
 fn configure(series: Series<'_>, series_max: u64) {
     let settings = Settings {
+        rules: None,
         time_fields: vec!["ts".to_owned()],
         series_max,
+        drops_repeats: false,
     };
     series.configure(&settings).unwrap();
 }

@@ -103,14 +103,16 @@ fn buckets(series: Series<'_>, step: &str) -> Buckets {
     done.map(|()| found).unwrap()
 }
 
-fn settings() -> Settings {
+pub(crate) fn settings() -> Settings {
     Settings {
+        rules: None,
         time_fields: vec!["ts".to_owned()],
         series_max: 100,
+        drops_repeats: false,
     }
 }
 
-fn opened(store: &Store) -> std::sync::Arc<dyn Sink> {
+pub(crate) fn opened(store: &Store) -> std::sync::Arc<dyn Sink> {
     let sink = store.sink("/");
     sink.open_collection(&name("c")).unwrap();
     sink
@@ -136,6 +138,24 @@ fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store)
         state.counted_id, to.last_id,
         "counted in the same transaction"
     );
+    fleet.check(series);
+}
+
+test_on_both_sinks!(a_transaction_stops_counting_at_its_limit);
+fn a_transaction_stops_counting_at_its_limit(store: &Store) {
+    let sink = opened(store);
+    let name = name("c");
+    let mut fleet = Fleet::new(3);
+    let series = Series::new(sink.database().unwrap(), &name).with_updates_max(100);
+    series.configure(&settings()).unwrap();
+    let (rows, from, to) = fleet.batch(500);
+    let mut counted_id = series.append(&rows, from, to).unwrap().0.counted_id;
+    assert!((50..100).contains(&counted_id));
+    while counted_id < to.last_id {
+        let (state, _) = series.backfill(to.last_id).unwrap();
+        assert!((1..100).contains(&(state.counted_id - counted_id)));
+        counted_id = state.counted_id;
+    }
     fleet.check(series);
 }
 

@@ -15,11 +15,13 @@ use menzil_documents::Error;
 use menzil_documents::cutter::Cutter;
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
+use menzil_documents::series::alerts::AlertPosition;
+use menzil_documents::series::correction::Run;
 use menzil_documents::series::{Position, Series, StablePages};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::metadata::ingest_rules;
 
-use super::copies::{POLL_INTERVAL, TIMEOUT};
+use super::copies::{POLL_INTERVAL, TIMEOUT, stored_sequence};
 use super::frame::{Frame, Indexes, Key, ROW_OVERHEAD_BYTES, RuleChange, Snapshot};
 use crate::Ingest;
 use crate::rules::Rules;
@@ -171,7 +173,8 @@ impl<'a> Sender<'a> {
                 .records_applied_rules()
                 .then(|| node.journal.committed(vhost.id));
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
-            for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name) {
+            for rule in ingest_rules::applicable(&node.settings, &node.catalog.read(), &vhost.name)
+            {
                 by_collection
                     .entry(rule.collection.clone())
                     .or_default()
@@ -255,6 +258,16 @@ impl<'a> Sender<'a> {
             for page in pages.push(page) {
                 send(Frame::Series(page.into()).encode()?)?;
             }
+        }
+
+        // The alerts are read last, so that they cover every document that the series do.
+        let mut next = Some(AlertPosition::default());
+        while let Some(position) = next
+            && let Some((page, following)) =
+                self.default_if_damaged(vhost, series.read_alert_page(position))?
+        {
+            send(Frame::Series(Box::new(page.into())).encode()?)?;
+            next = following;
         }
         Ok(true)
     }
@@ -345,6 +358,32 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
+    fn read_correction(&self, vhost: &Vhost, name: &CollectionName) -> io::Result<Option<Run>> {
+        let sink = self.ingest.store.sink(&text_of(vhost.name.as_bytes()));
+        match Series::new(sink.database().map_err(io::Error::other)?, name).correction() {
+            Err(Error::NotFound(_)) => Ok(None),
+            read => self.default_if_damaged(vhost, read),
+        }
+    }
+
+    /// Waits until this node's copy has the result of its last correction, and returns that
+    /// correction. A member's copy may have been emptied for it.
+    fn finished_correction(&self, vhost: &Vhost, name: &CollectionName) -> io::Result<Option<Run>> {
+        let deadline = Instant::now() + TIMEOUT;
+        while let Some(run) = self.read_correction(vhost, name)? {
+            let has_rows = self.ingest.node.cluster.is_none()
+                || stored_sequence(self.ingest, &vhost.name, name)? > 0;
+            if has_rows && !run.is_running() {
+                return Ok(Some(run));
+            }
+            if Instant::now() >= deadline {
+                return Err(being_corrected(name));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(None)
+    }
+
     /// Sends the rows and series of a collection. Returns false, and sends nothing, if it has no
     /// table.
     fn send_snapshot(
@@ -361,6 +400,7 @@ impl<'a> Sender<'a> {
         if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(false);
         }
+        let correction = self.finished_correction(vhost, name)?;
         let mut next = read_page(0)?;
         let Some((cursor, _)) = next else {
             return Ok(false);
@@ -394,6 +434,11 @@ impl<'a> Sender<'a> {
         // The series are read last, so that they include the values of any rows that retention
         // deleted before they could be sent.
         let is_complete = has_all_rows && self.send_series(vhost, name, &rules, send)?;
+        let id = |run: Option<&Run>| run.map(|run| run.correction.id);
+        let last = self.read_correction(vhost, name)?;
+        if (is_complete || last.is_some()) && id(last.as_ref()) != id(correction.as_ref()) {
+            return Err(being_corrected(name));
+        }
         // `began` and `ended` are journal indexes, by which a restore checks that the collection
         // existed for the whole snapshot.
         let ended = if is_complete {
@@ -414,8 +459,15 @@ impl<'a> Sender<'a> {
             rows: counts.rows,
             continuations: counts.continuations,
             rules: rules_in_use,
+            correction: correction.map(Box::new),
         };
         send(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)
     }
+}
+
+fn being_corrected(name: &CollectionName) -> io::Error {
+    io::Error::other(format!(
+        "a correction has changed collection {name} during the backup: try again"
+    ))
 }

@@ -112,7 +112,7 @@ fn apply_changed_rules(node: &Node, new_catalog: &Catalog) {
         .settings
         .ingest_rules
         .iter()
-        .any(|rule| rule.split == Some(true));
+        .any(menzil_base::config::IngestRule::splits);
     if has_splitting_rule && new_catalog.cluster.changes().next().is_some() {
         for shard in node.shards.all() {
             set_ingest_rules(node, &shard);
@@ -215,7 +215,7 @@ fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, new_catalog: &Catalog) 
     };
     let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
     let is_only_change = new_catalog.links.changes().all(|(other, _)| *other == key);
-    if !is_only_change || rule.split == Some(true) || *vhost != shard.name {
+    if !is_only_change || rule.splits() || *vhost != shard.name {
         return false;
     }
 

@@ -39,6 +39,18 @@ pub fn all(settings: &Settings, catalog: &Catalog, vhost: &Name) -> Vec<IngestRu
     configured.iter().chain(stored).cloned().collect()
 }
 
+/// Returns the rules as collections apply them. A rule of the settings loses the options that not
+/// every node supports.
+pub fn applicable(settings: &Settings, catalog: &Catalog, vhost: &Name) -> Vec<IngestRule> {
+    let mut rules = all(settings, catalog, vhost);
+    if !supports_device_options(catalog) {
+        for rule in &mut rules {
+            rule.remove_device_options();
+        }
+    }
+    rules
+}
+
 /// The rules of the catalog, except those that the settings have too.
 pub(crate) fn stored<'a>(
     catalog: &'a Catalog,
@@ -175,9 +187,13 @@ impl RuleChecker<'_> {
         let rules: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
 
         let may_split = supports_sensor_readings(&catalog);
-        let splitting_rules = rules
-            .iter()
-            .filter(|rule| may_split && rule.split == Some(true));
+        let splitting_rules = rules.iter().filter(|rule| {
+            if supports_device_options(&catalog) {
+                rule.splits()
+            } else {
+                may_split && rule.split == Some(true)
+            }
+        });
         EffectiveRules {
             splitting_collections: splitting_rules
                 .filter_map(|rule| rule.collection.parse().ok())
@@ -206,6 +222,11 @@ impl EffectiveRules {
 pub fn supports_sensor_readings(catalog: &Catalog) -> bool {
     catalog.members.iter().len() == 0
         || catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3
+}
+
+/// Whether every node supports the options that release 0.4.0 adds to rules, such as `timezone`.
+pub fn supports_device_options(catalog: &Catalog) -> bool {
+    catalog.feature_level() >= feature_level::RELEASE_0_4
 }
 
 /// Returns the rule's exchange, with `amq.default` replaced by the empty name.

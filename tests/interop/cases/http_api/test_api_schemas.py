@@ -145,6 +145,8 @@ def test_other_responses_match_their_schemas(broker):
         ("post", "/api/login", api.post("login", {"username": "ada", "password": "pw"})),
         ("post", "/api/definitions", api.post("definitions", api.get("definitions") | {"other": [1]}, dry_run="true")),
         ("post", "/api/previews/policy/{vhost}", api.post("previews/policy/%2F", api.get("policies/%2F/p"))),
+        ("post", "/api/previews/ingest-rule/{vhost}",
+         api.post("previews/ingest-rule/%2F", {"rule": {}, "topic": "t", "payload": "1"})),
         ("post", "/api/previews/permissions/{vhost}", api.post("previews/permissions/%2F", ALL)),
         ("post", "/api/mqtt/retained/{vhost}/page", api.post("mqtt/retained/%2F/page", {"after": ""})),
         ("delete", "/api/mqtt/retained/{vhost}", api.delete("mqtt/retained/%2F", filter="#")),

@@ -130,7 +130,7 @@ ADMINISTRATORS = re.compile(
     r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/(backup|cluster|standby)/")
 MONITORS = re.compile(r"GET /(metrics|api/(nodes|watermarks|maintenance|auth/attempts|mqtt/retained))"
                       r"|GET /api/(backup/status|standby)|POST /api/mqtt/retained")
-POLICYMAKERS = re.compile(r"(PUT|DELETE) /api/(policies|exchanges/.*/capture)|POST /api/previews/policy"
+POLICYMAKERS = re.compile(r"(PUT|DELETE) /api/(policies|exchanges/.*/capture)|POST /api/previews/(policy|ingest-rule)"
                           r"|\w+ /api/(global-)?parameters")
 
 

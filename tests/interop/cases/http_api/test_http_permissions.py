@@ -23,6 +23,7 @@ NEEDS = {
     """,
     # These answer every user of the API, without the objects of virtual hosts that are closed to it.
     "management": """
+        GET alerts
         GET bindings
         GET channels
         GET cluster-name
@@ -125,9 +126,13 @@ NEEDS = {
         GET user-limits/{user}
     """,
     "configure": """
+        PUT,DELETE alerts/silences/{alert=vhost:%2F:queue:secret-q}
         GET events/{vhost}
         DELETE collections/{vhost}/{name=secret_docs}
         PUT,DELETE collections/{vhost}/{name=secret_docs}/indexes/{path}
+        POST collections/{vhost}/{name=secret_docs}/delete
+        POST series/{vhost}/{name=secret_docs}/delete
+        POST series/{vhost}/{name=secret_docs}/rebuild
         PUT,DELETE exchanges/{vhost}/{name=secret-x}
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
         PUT,DELETE ingest-rules/{vhost}/{name=secret-rule}
@@ -153,6 +158,7 @@ NEEDS = {
         POST delays/{vhost}/{exchange=secret-delays}/cancel
     """,
     "read": """
+        PUT,DELETE alerts/silences/{alert=vhost:%2F:queue:secret-q}
         GET events/{vhost}
         POST mqtt/subscriptions/{vhost}
         POST bindings/{vhost}/e/{source}/copy
@@ -162,9 +168,14 @@ NEEDS = {
         POST collections/{vhost}/{name=secret_docs}/count
         POST collections/{vhost}/{name=secret_docs}/export
         POST collections/{vhost}/{name=secret_docs}/find
+        GET collections/{vhost}/{name=secret_docs}/correction
+        POST collections/{vhost}/{name=secret_docs}/delete
+        POST series/{vhost}/{name=secret_docs}/delete
+        POST series/{vhost}/{name=secret_docs}/rebuild
         GET delays/{vhost}/{exchange=secret-delays}/messages
         GET mqtt/sessions/{vhost}/{client_id}/messages
         GET series/{vhost}/{name=secret_docs}
+        GET series/{vhost}/{name=secret_docs}/excursions
         GET series/{vhost}/{name=secret_docs}/fields
         GET series/{vhost}/{name=secret_docs}/latest
         GET series/{vhost}/{name=secret_docs}/metrics
@@ -201,6 +212,7 @@ NEEDS = {
         PUT parameters/{component}/{vhost}/{name=secret-shovel}/resume
         GET,PUT,DELETE policies/{vhost}/{name=secret-policy}
         PATCH links/{vhost}/{id=shovel:secret-shovel}
+        POST previews/ingest-rule/{vhost}
         POST previews/policy/{vhost}
         DELETE shovels/vhost/{vhost}/{name=secret-shovel}
         DELETE shovels/vhost/{vhost}/{name=secret-shovel}/restart
@@ -229,6 +241,8 @@ NEEDS = {
         GET watermarks
     """,
     "administrator": """
+        PUT,DELETE alerts/silences/{alert=cluster}
+        POST alerts/test
         DELETE auth/attempts/{node}
         PUT auth/attempts/{node}/source
         DELETE auth/cache
@@ -306,6 +320,7 @@ BODIES = {
     "/publish": message("k"), "/explain": {"vhost": "/", "exchange": "secret-x", "key": "k"},
     "/secret-rule": RULE, "/get": {"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"},
     "/offsets/x": {"offset": 0}, "/truncate": {"before": 1}, "/sql/%2F": {"query": "SELECT * FROM secret_docs"},
+    "/previews/ingest-rule/%2F": {"rule": {}, "topic": "t", "payload": "1"},
     "/x/reset": {"to": "first"},
     "/secret-super": {"partitions": 1}, "/secret-x": {"type": "direct"}, "/secret-shovel": {"value": SHOVEL},
     "/cluster_name": {"value": "other"}, "/secret-policy": {"pattern": "x", "definition": {"max-length": 1}},

@@ -33,6 +33,7 @@ PARAMETERS = {
     "vhost": "/", "user": "ada", "source": "events", "kind": "q", "destination": "ready", "properties_key": "k",
     "component": "shovel", "client_id": "away", "consumer": "reader", "exchange": "later", "path": "t", "id": "1",
     "password": SECRET, "scope": "per-object", "protocols": "amqp", "within": "1", "unit": "days",
+    "alert": "vhost:/:queue:ready",
 }
 # The object that `{name}` stands for, by the first pattern that the path matches. Capitals are looked up by the scene.
 NAMES = {
@@ -59,6 +60,7 @@ REQUESTS = {
     "POST auth/verify": Request({"username": "ada", "password": "pw"}),
     "GET topic-permissions/{vhost}/{user}/{exchange}": Request(exchange="amq.topic"),
     "POST previews/policy/{vhost}": Request({"name": "new", **POLICY}),
+    "POST previews/ingest-rule/{vhost}": Request({"rule": {}, "topic": "t", "payload": "1"}),
     "POST previews/permissions/{vhost}": Request(ALL),
     "GET links/{vhost}/{id}": Request(id="shovel:shovel"),
     "GET queues/{vhost}/{name}/messages/{id}": Request(id="MESSAGE"),
@@ -122,6 +124,9 @@ REQUESTS = {
     "PUT ingest-rules/{vhost}/{name}": Request(RULE | {"max_documents": 1}),
     "PUT collections/{vhost}/{name}/indexes/{path}": Request(path="new"),
     "PUT collections/{vhost}/_owner": Request(status=400),
+    "PUT alerts/silences/{alert}": Request({"seconds": 3600}),
+    "DELETE alerts/silences/{alert}": Request(),
+    "POST alerts/test": Request(status=400),
     "PUT watermarks": Request({"disk_free_limit": 1000}),
     "PUT log-level": Request({"level": "warn"}),
     "POST message-traces/{vhost}": Request({"kind": "queue", "name": "target"}),
@@ -149,6 +154,9 @@ REQUESTS = {
     "DELETE bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}": Request(),
     "DELETE queues/{vhost}/{name}": Request(),
     "DELETE exchanges/{vhost}/{name}": Request(),
+    "POST series/{vhost}/{name}/rebuild": Request({}),
+    "POST series/{vhost}/{name}/delete": Request({"topic": "#"}),
+    "POST collections/{vhost}/{name}/delete": Request({"topic": "#"}),
     "DELETE ingest-rules/{vhost}/{name}": Request(),
     "DELETE collections/{vhost}/{name}": Request(),
     "DELETE parameters/{component}/{vhost}/{name}": Request(),
@@ -202,6 +210,7 @@ class Scene:
             "vhost-limits/%2F/max-connections": {"value": 100}, "user-limits/ada/max-connections": {"value": 100},
             "global-parameters/note": {"value": 1}, "ingest-rules/%2F/rule": RULE,
             "policies/%2F/policy": POLICY, "operator-policies/%2F/policy": POLICY,
+            "alerts/silences/vhost:%2F:queue:ready": {"seconds": 7200},
         }.items():
             self.api.put(target, body)
 
@@ -246,6 +255,9 @@ class Scene:
         self.api.post("mqtt/publish/%2F", {"topic": "sensors/1", "payload": '{"t": 1}', "qos": 1, "retain": True})
         assert self.api.post("collections/%2F/docs/count") == {"count": 1}
         self.api.put("collections/%2F/docs/indexes/t")
+        self.api.post("series/%2F/docs/rebuild")
+        self.until(lambda: self.api.request("GET", "collections/%2F/docs/correction").json.get("state") == "done",
+                   "the rebuild")
 
     def _add_links(self):
         api = self.api
@@ -317,6 +329,7 @@ class Scene:
             "delayed-exchanges": "name,waiting", "collections/%2F": "name,count,indexes",
         }
         return ({target: self.api.get(target) for target in whole.split()}
+                | {"silences": self.api.get("alerts")["silences"]}
                 | {"watermarks": self.api.get("watermarks")["disk_free_limit"]}
                 | {target: self.api.get(target, columns=names) for target, names in columns.items()})
 

@@ -99,15 +99,11 @@ const SUSPENDED: &str = "suspended";
 pub(crate) async fn put(
     request: VhostRequest,
     Path((vhost, name)): Path<(String, String)>,
-    Body(mut fields): Body<serde_json::Map<String, Value>>,
+    Body(fields): Body<serde_json::Map<String, Value>>,
 ) -> Reply {
     let invalid =
         |reason: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {reason}"));
-    // A client may send back the response of a `GET`, so its read-only fields are ignored.
-    fields.remove(FROM_SETTINGS);
-    fields.remove(SUSPENDED);
-    let rule: IngestRule = serde_path_to_error::deserialize(Value::Object(fields))
-        .map_err(|error| invalid(error.to_string()))?;
+    let rule = parse_rule(fields).map_err(invalid)?;
     let rule = IngestRule {
         vhost: Some(vhost.clone()),
         name: Some(name.clone()),
@@ -138,6 +134,13 @@ pub(crate) async fn put(
         Ok(is_new)
     });
     created(is_new.await?)
+}
+
+pub(super) fn parse_rule(mut fields: serde_json::Map<String, Value>) -> Result<IngestRule, String> {
+    // A client may send back the response of a `GET`, so its read-only fields are ignored.
+    fields.remove(FROM_SETTINGS);
+    fields.remove(SUSPENDED);
+    serde_path_to_error::deserialize(Value::Object(fields)).map_err(|error| error.to_string())
 }
 
 /// Deletes an ingest rule. Its collection and documents stay.

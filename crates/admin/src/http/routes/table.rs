@@ -25,14 +25,14 @@ use crate::http::cluster::dispatch::DispatchRule::{
     All, Committing, Leader, LeaderOfBody, Local, Node,
 };
 use crate::http::cluster::dispatch::MergeStrategy::{
-    Concatenated, Each, Findings, List, Owner, Totals,
+    Alerts, Concatenated, Each, Findings, List, Owner, Totals,
 };
 use crate::http::cluster::{cluster_operations, join_tokens, quorum_status};
 use crate::http::compatibility::{control, feature_flags, unsupported};
 use crate::http::diagnostics::{
-    doctor, events, explain, health, live, metrics, overview, stats, topology, unroutable,
+    alerts, doctor, events, explain, health, live, metrics, overview, stats, topology, unroutable,
 };
-use crate::http::documents::{collections, ingest_rules};
+use crate::http::documents::{collections, ingest_preview, ingest_rules};
 use crate::http::messaging::payload::MESSAGES_BYTES_MAX;
 use crate::http::messaging::{
     backlogs, capture, dead_letters, delays, export, import, messages, peek, replay, traces,
@@ -485,6 +485,8 @@ routes! {
             Changes(delegated_audit("ingest.rule.set").with_fields(fields::INGEST_RULE)), Plain, 1;
         DELETE "/api/ingest-rules/{vhost}/{name}" => ingest_rules::delete, Policymaker, Leader,
             Destroys(delegated_audit("ingest.rule.cleared").with_repeatable(RepeatableFields::IngestRule)), Plain, 1;
+        POST "/api/previews/ingest-rule/{vhost}" => ingest_preview::preview, Policymaker, Leader,
+            Reads, Plain, 1, since_0_4;
         GET "/api/collections/{vhost}" => collections::list, Login, Leader, Reads, Plain, 1;
         DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader,
             Destroys(audit("collection.deleted").with_repeatable(RepeatableFields::Object)), Plain, 1;
@@ -511,8 +513,24 @@ routes! {
             Reads, Plain, 1, since_0_3;
         GET "/api/series/{vhost}/{name}/fields" => collections::series::fields, Login, Leader,
             Reads, Plain, 1, since_0_3;
+        GET "/api/series/{vhost}/{name}/excursions" => collections::series::excursions::excursions,
+            Login, Leader, Reads, Plain, 1, since_0_4;
         GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader,
             Reads, Plain, 1, since_0_3;
+        POST "/api/collections/{vhost}/{name}/delete"
+            => collections::corrections::delete_documents, Login, Leader,
+            Destroys(audit("collection.documents.deleted").with_fields(fields::DOCUMENT_DELETION)),
+            Plain, 3, since_0_4;
+        POST "/api/series/{vhost}/{name}/delete"
+            => collections::corrections::delete_series, Login, Leader,
+            Destroys(audit("collection.series.deleted").with_fields(fields::SERIES_DELETION)),
+            Plain, 3, since_0_4;
+        POST "/api/series/{vhost}/{name}/rebuild"
+            => collections::corrections::rebuild_series, Login, Leader,
+            Destroys(audit("collection.series.rebuilt").with_fields(fields::SERIES_REBUILD)),
+            Plain, 3, since_0_4;
+        GET "/api/collections/{vhost}/{name}/correction"
+            => collections::corrections::show, Login, Leader, Reads, Plain, 1, since_0_4;
         POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader, Reads, Documents, 1;
 
         // Nodes
@@ -594,6 +612,13 @@ routes! {
         GET "/api/live" => live::live, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/events/{vhost}" => events::list, Login, Leader, Reads, Messages, 1, since_0_4;
         GET "/api/doctor" => doctor::diagnose, Login, All(Findings), Reads, Plain, 1, diagnostic;
+        GET "/api/alerts" => alerts::list, Login, All(Alerts), Reads, Plain, 1, diagnostic;
+        PUT "/api/alerts/silences/{alert}" => alerts::silence, Login, Local,
+            Changes(audit("alert.silenced").with_fields(fields::SILENCE)), Plain, 3;
+        DELETE "/api/alerts/silences/{alert}" => alerts::unsilence, Login, Local,
+            Changes(audit("alert.unsilenced")), Plain, 3;
+        POST "/api/alerts/test" => alerts::send_test, Administrator, Local,
+            Changes(audit("alert.tested")), Plain, 1;
         POST "/api/explain" => explain::route, Login, LeaderOfBody, Reads, Plain, 1;
         GET "/api/topology/{vhost}" => topology::show, Login, Leader, Reads, Plain, 1;
         GET "/api/message-traces" => traces::list, Monitoring, All(Concatenated("vhosts", "vhost")),

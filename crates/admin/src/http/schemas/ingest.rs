@@ -54,6 +54,74 @@ pub(crate) struct IngestRule {
     hour_max_age_seconds: Option<u64>,
     /// Rollups by day are deleted at this age.
     day_max_age_seconds: Option<u64>,
+    /// The zone of a time without an offset, such as `Europe/Istanbul`. Default UTC.
+    timezone: Option<String>,
+    /// A device's time that is older than this at its arrival is replaced by the arrival time.
+    max_lateness_seconds: Option<u64>,
+    /// The dotted path of the device's name, which is appended to the topic of its series.
+    device_field: Option<String>,
+    /// The dotted path of an array whose elements become documents. It implies `split`.
+    split_path: Option<String>,
+    /// Whether payloads are resolved as RFC 8428 describes. It implies `split`.
+    senml: Option<bool>,
+    /// Whether a number in a string is a reading.
+    text_numbers: Option<bool>,
+    /// Whether a boolean is a reading of 1 or 0.
+    booleans: Option<bool>,
+    /// Whether each element of an array of up to 16 values is a reading.
+    arrays: Option<bool>,
+    /// The fields that have series, with their valid ranges. Default all.
+    fields: Option<Vec<IngestField>>,
+    /// Whether the series leave out a document that repeats a recent one.
+    drop_repeats: Option<bool>,
+    /// The limits on the readings and the silence of each device.
+    alerts: Option<Vec<IngestAlert>>,
+}
+
+/// A field that has series, and the range of its valid values.
+#[derive(ToSchema)]
+struct IngestField {
+    /// A dotted path, or `*` for all fields that are not listed.
+    name: String,
+    min: Option<f64>,
+    max: Option<f64>,
+}
+
+/// An alert on the value of a field, or on a device's silence.
+#[derive(ToSchema)]
+struct IngestAlert {
+    name: String,
+    field: Option<String>,
+    above: Option<f64>,
+    below: Option<f64>,
+    /// How long the value must stay beyond its limit.
+    for_seconds: Option<u64>,
+    /// How long no reading must arrive.
+    silent_seconds: Option<u64>,
+}
+
+/// What a rule makes of a message.
+#[derive(ToSchema)]
+pub(crate) struct IngestPreview {
+    /// Whether the rule's topic filter matches. A binding key is not tested.
+    matches: bool,
+    document_count: u64,
+    /// The first 100 documents.
+    documents: Vec<serde_json::Value>,
+    /// Their first 1,000 readings.
+    readings: Vec<PreviewReading>,
+    /// What the rule skips, and which options would read it.
+    notes: Vec<String>,
+}
+
+/// A reading, with the topic and the field of its series.
+#[derive(ToSchema)]
+struct PreviewReading {
+    topic: String,
+    field: String,
+    value: f64,
+    /// In milliseconds since 1970.
+    time: i64,
 }
 
 /// The readings of one period. With `by`, it also has a field of that name.
@@ -67,6 +135,8 @@ pub(crate) struct SeriesBucket {
     avg: f64,
     /// The value with the latest device time.
     last: f64,
+    /// Present if the period is made of coarser rollups that do not align with it.
+    approximate: Option<bool>,
 }
 
 /// The latest reading of a topic.
@@ -76,6 +146,8 @@ pub(crate) struct SeriesValue {
     /// The device time, in milliseconds since 1970.
     time: i64,
     value: f64,
+    /// When the series last received any reading, in milliseconds since 1970.
+    received_at: i64,
 }
 
 /// The fields, topic levels and time range of a collection's series.
@@ -88,6 +160,49 @@ pub(crate) struct SeriesFields {
     first_time: Option<i64>,
     /// The latest device time; null without readings.
     last_time: Option<i64>,
+}
+
+/// The alerts of a collection, and their excursions.
+#[derive(ToSchema)]
+pub(crate) struct SeriesExcursions {
+    alerts: Vec<SeriesAlert>,
+    excursions: Vec<SeriesExcursion>,
+    /// Whether `limit` has left some out.
+    truncated: bool,
+}
+
+/// An alert on readings. One that has two limits is listed once for each.
+#[derive(ToSchema)]
+pub(crate) struct SeriesAlert {
+    name: String,
+    /// An MQTT topic filter for the devices of its rule.
+    topic: Option<String>,
+    field: Option<String>,
+    above: Option<f64>,
+    below: Option<f64>,
+    for_seconds: Option<u64>,
+    silent_seconds: Option<u64>,
+}
+
+/// A time in which a device was out of range or silent.
+#[derive(ToSchema)]
+pub(crate) struct SeriesExcursion {
+    id: i64,
+    alert: String,
+    topic: String,
+    field: Option<String>,
+    above: Option<f64>,
+    below: Option<f64>,
+    silent_seconds: Option<u64>,
+    /// The device time of the first reading out of range, or the last arrival before a silence.
+    start: i64,
+    /// Null while the alert is firing.
+    end: Option<i64>,
+    peak: Option<f64>,
+    /// Whether the documents around a late reading were unavailable.
+    approximate: Option<bool>,
+    /// Whether it ended because its alert or series was changed or deleted.
+    withdrawn: Option<bool>,
 }
 
 /// A numeric field.

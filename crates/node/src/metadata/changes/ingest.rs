@@ -31,6 +31,13 @@ impl CatalogDraft<'_> {
                 rule.name()
             )));
         }
+        if rule.has_device_options() && !ingest_rules::supports_device_options(&self.catalog) {
+            return Err(ChangeError::from(format!(
+                "ingest rule {:?} has fields that release 0.3.0 cannot read: upgrade and start all \
+                 nodes of the cluster first",
+                rule.name()
+            )));
+        }
         self.set_creator(
             [
                 vhost.as_bytes(),

@@ -1,0 +1,155 @@
+//! The options of ingest rules that decide which readings a stored document has.
+//!
+//! They are stored with the series, so that queries, cluster members and restores read each
+//! document as it was first read.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Number;
+
+use crate::document::clock::DeviceClock;
+use crate::document::{Row, leaves};
+
+/// The number of earlier sets of rules that are kept.
+const HISTORY_MAX: usize = 16;
+
+/// How the documents of one ingest rule are read. An option that is `None` is off, and the values
+/// that it would read are reported as skipped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReadingRule {
+    /// The rule's topic filter, or its binding key in the form of one.
+    pub filter: String,
+    /// The exchange of a rule that has a binding key.
+    pub exchange: Option<String>,
+    /// The dotted path of the device's time.
+    pub time_field: Option<String>,
+    /// How that time is read.
+    pub clock: DeviceClock,
+    /// The dotted path of the device's name.
+    pub device_field: Option<String>,
+    /// The fields that hold topic levels, which are not readings.
+    pub level_names: Vec<String>,
+    /// The fields that have series. If there are none, all fields do.
+    pub fields: Vec<FieldRange>,
+    /// Whether the rule splits at a path.
+    pub has_split_path: bool,
+    /// Whether documents are records of RFC 8428.
+    pub senml: Option<bool>,
+    /// Whether a number in a string is a reading.
+    pub text_numbers: Option<bool>,
+    /// Whether a boolean is a reading.
+    pub booleans: Option<bool>,
+    /// Whether the elements of a short array are readings.
+    pub arrays: Option<bool>,
+}
+
+/// A field that has series, with the limits of its valid values.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldRange {
+    /// A dotted path, which includes the fields nested in it, or `*` for all others.
+    pub name: String,
+    /// The lowest valid value.
+    pub min: Option<Number>,
+    /// The highest valid value.
+    pub max: Option<Number>,
+}
+
+/// The rules under which documents were counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RuleHistory {
+    /// Each element has a document id, and the rules of the documents after that id. Earlier
+    /// documents are read as release 0.3.0 reads them.
+    changes: Vec<(u64, Vec<ReadingRule>)>,
+    /// The documents up to this id may have got their `_time` from other rules.
+    pub(super) outdated_id: u64,
+}
+
+impl ReadingRule {
+    /// Finds the rule of a document, in the way in which the rule of its message is found.
+    pub(super) fn find<'a>(rules: &'a [Self], row: &Row) -> Option<&'a Self> {
+        let exchange_rules = || rules.iter().filter(|rule| rule.exchange.is_some());
+        if let Some(first) = exchange_rules().next()
+            && row.doc.contains(r#""_exchange":"#)
+        {
+            if rules.len() == 1 {
+                return Some(first);
+            }
+            if let Some(exchange) = leaves::text_at(&row.doc, "_exchange") {
+                let topic = row.topic.replace('.', "/");
+                return exchange_rules().min_by_key(|rule| {
+                    (
+                        rule.exchange.as_ref() != Some(&exchange),
+                        !rule.matches(&topic),
+                    )
+                });
+            }
+        }
+        rules
+            .iter()
+            .find(|rule| rule.exchange.is_none() && rule.matches(&row.topic))
+    }
+
+    fn matches(&self, topic: &str) -> bool {
+        crate::document::filter_matches(&self.filter, topic)
+    }
+
+    /// Whether the rule lets a field have series.
+    pub(super) fn selects(&self, path: &str) -> bool {
+        self.fields.is_empty() || self.range_of(path).is_some()
+    }
+
+    /// Returns the most specific element of `fields` that includes a path.
+    pub(super) fn range_of(&self, path: &str) -> Option<&FieldRange> {
+        let includes_path = |field: &&FieldRange| {
+            path.strip_prefix(&field.name)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        self.fields
+            .iter()
+            .filter(includes_path)
+            .max_by_key(|field| field.name.len())
+            .or_else(|| self.fields.iter().find(|field| field.name == "*"))
+    }
+}
+
+impl FieldRange {
+    pub(super) fn contains(&self, value: f64) -> bool {
+        let min = self.min.as_ref().and_then(Number::as_f64);
+        let max = self.max.as_ref().and_then(Number::as_f64);
+        min.is_none_or(|min| value >= min) && max.is_none_or(|max| value <= max)
+    }
+}
+
+impl RuleHistory {
+    pub(super) fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// Makes `rules` apply to the documents after the id `counted_id`.
+    pub(super) fn set(&mut self, counted_id: u64, rules: &[ReadingRule]) {
+        if self.changes.last().is_some_and(|(_, last)| last == rules) {
+            return;
+        }
+        self.changes.retain(|(after, _)| *after < counted_id);
+        if self.changes.len() > HISTORY_MAX {
+            // The oldest rules that remain replace those that are dropped.
+            let (dropped_after, _) = self.changes.remove(0);
+            if let Some((after, _)) = self.changes.first_mut() {
+                *after = dropped_after;
+            }
+        }
+        self.changes.push((counted_id, rules.to_vec()));
+    }
+
+    pub(super) fn rules_of(&self, id: u64) -> Option<&[ReadingRule]> {
+        let (_, rules) = self.changes.iter().rfind(|(after, _)| *after < id)?;
+        Some(rules)
+    }
+
+    pub(super) fn has_devices(&self) -> bool {
+        self.changes
+            .iter()
+            .flat_map(|(_, rules)| rules)
+            .any(|rule| rule.device_field.is_some())
+    }
+}
