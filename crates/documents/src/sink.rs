@@ -29,6 +29,7 @@ use sea_query::{SelectStatement, SimpleExpr};
 use crate::Error;
 use crate::document::Row;
 
+pub(crate) use postgres::write::compact_json_bytes;
 pub use shared::Fence;
 pub use sqlite::copies::{Copies, CopyState, Generation, Page};
 
@@ -36,7 +37,11 @@ pub use sqlite::copies::{Copies, CopyState, Generation, Page};
 #[doc(hidden)]
 pub mod transaction;
 #[doc(hidden)]
-pub use self::{errors::is_schema_not_owned, sqlite::damage::CollectionFile};
+pub use self::{
+    errors::{is_disk_full_message, is_schema_not_owned},
+    sqlite::damage::CollectionFile,
+    sqlite::limit_page_caches,
+};
 
 /// The collections of all virtual hosts.
 pub struct Store {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
-use menzil_documents::sink::CollectionFile;
+use menzil_documents::sink::{CollectionFile, limit_page_caches};
 use menzil_model::{Name, text_of};
 use tokio::task::spawn_blocking;
 
@@ -24,8 +24,15 @@ const CHECK_PAUSE_MIN: Duration = Duration::from_mins(1);
 const CHECK_PAUSE_MAX: Duration = Duration::from_hours(7 * 24);
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(10);
 
+/// The page caches share this fraction of the memory watermark, within limits.
+const CACHE_WATERMARK_DIVISOR: u64 = 16;
+const CACHE_BYTES_MIN: u64 = 4 << 20;
+const CACHE_BYTES_MAX: u64 = 32 << 20;
+
 #[derive(Default)]
 struct Monitor {
+    /// The limit of the page caches that is in effect, or 0 before it is set.
+    cache_bytes: u64,
     /// For each virtual host, when shrinking or replacing its file last failed.
     failures: BTreeMap<Name, Instant>,
     /// The virtual hosts whose damage has already been logged.
@@ -76,6 +83,7 @@ impl Monitor {
     /// Shrinks each file by one step, and handles its damage. Returns whether more can be shrunk at
     /// once.
     fn maintain_files(&mut self, ingest: &Ingest) -> bool {
+        self.limit_caches(ingest);
         let mut has_more = false;
         let is_disk_low = ingest.node.alarms.has_disk_alarm();
         self.failures
@@ -117,6 +125,15 @@ impl Monitor {
             }
         }
         has_more
+    }
+
+    fn limit_caches(&mut self, ingest: &Ingest) {
+        let bytes = (ingest.node.alarms.usage().memory_limit / CACHE_WATERMARK_DIVISOR)
+            .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX);
+        // After a failure, the next run tries again.
+        if bytes != self.cache_bytes && limit_page_caches(bytes).is_ok() {
+            self.cache_bytes = bytes;
+        }
     }
 
     fn log_damage_once(&mut self, vhost: Name, damage: &str) {

@@ -44,6 +44,12 @@ use crate::document::Row;
 /// SQLite asks whether to interrupt a read after this many instructions.
 const INSTRUCTIONS_PER_CHECK: i32 = 1000;
 
+/// Sets the size at which the page caches of all SQLite files in this process stop growing.
+pub fn limit_page_caches(bytes: u64) -> Result<(), Error> {
+    let pragma = format!("PRAGMA soft_heap_limit = {bytes}");
+    Ok(Connection::open_in_memory()?.execute_batch(&pragma)?)
+}
+
 pub(super) struct Sqlite {
     path: PathBuf,
     /// The last part of `path`.

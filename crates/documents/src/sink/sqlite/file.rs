@@ -27,13 +27,11 @@ const EMPTY_FILE_VERSION: i32 = 0;
 /// other nodes. Repairs use higher numbers.
 pub(super) const REFETCH_QUARANTINE_NUMBER: u32 = 0;
 
-/// The settings of every connection. The heap limits apply to the whole process, and page caches
-/// stop growing at the soft limit.
+/// The settings of every connection. The heap limit applies to the whole process.
 ///
 /// On macOS, only `fullfsync` flushes the drive's cache. It also applies to checkpoints.
 const SETTINGS: &str = "
     PRAGMA fullfsync = ON;
-    PRAGMA soft_heap_limit = 33554432;
     PRAGMA hard_heap_limit = 268435456;
     PRAGMA mmap_size = 0;
     PRAGMA temp_store = FILE;
