@@ -22,11 +22,11 @@ groups:
 
       # A series outlives its probe. Exclude a retired one here, as in topic!="cold/van-7/temp".
       - alert: ColdChainProbeSilent
-        expr: time() - max without (instance) (menzil_series_timestamp_seconds{field="celsius"}) > 600
+        expr: time() - max without (instance) (menzil_series_received_timestamp_seconds{field="celsius"}) > 600
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.topic }} has sent no temperature for {{ $value | humanizeDuration }}."
-          action: Check the probe's power, network and clock. Its last value may no longer be true.
+          action: Check the probe's power and network. Its last value may no longer be true.
 
       - alert: ColdChainNoData
         expr: absent(menzil_series_value{field="celsius"})

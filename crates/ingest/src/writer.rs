@@ -99,7 +99,6 @@ impl Writer {
         }
         target.with_flaws(|flaws| flaws.set_rules(target.rules));
         self.series.configure(target)?;
-        self.series.configure_alerts(target, cursor)?;
 
         // Trim first, because on a full disk nothing can be stored until something is deleted.
         if self
@@ -108,6 +107,7 @@ impl Writer {
         {
             self.trim(target)?;
         }
+        self.series.configure_alerts(target, cursor)?;
         if self.series.backfill(target, cursor)? {
             self.trim(target)?;
         }

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use menzil_documents::sink::is_schema_not_owned;
+use menzil_documents::sink::{is_disk_full_message, is_schema_not_owned};
 use menzil_ingest::{Backlog, Ingest};
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
@@ -107,6 +107,14 @@ fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
                 "If that broker is still in use, give this one its own database in `ingest_url`. \
                  Otherwise run `menzil documents take-over{}`. Documents that exceed the limits of \
                  this broker's ingest rules are then deleted.",
+                vhost_option(vhost)
+            ),
+        ),
+        Some(error) if is_disk_full_message(error) => (
+            format!("{state}, and cannot be written: the disk is full."),
+            format!(
+                "Add disk space, or lower the retention of documents or rollups, which deletes the \
+                 oldest ones. `menzil documents list{}` shows their sizes.",
                 vhost_option(vhost)
             ),
         ),

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use super::alerts::Evaluator;
 use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
@@ -18,9 +19,8 @@ use crate::sink::Dialect;
 /// The number of series and summaries in memory at which they are written to the database.
 const BUFFERED_MAX: usize = 60_000;
 
-/// The weight of a new series in `Aggregator::buffered` is 1, plus the number of its topic's fields
-/// divided by this constant.
-const FIELDS_PER_EXTRA_WEIGHT: usize = 32;
+/// The number of a topic's fields that are found by a linear search, which saves a map.
+const LISTED_FIELDS_MAX: usize = 16;
 
 /// Readings beyond these limits belong to no series.
 const FIELDS_MAX: usize = 1000;
@@ -43,12 +43,12 @@ pub struct SkippedReadings {
 /// The readings that have been counted but not yet written.
 pub(super) struct Aggregator {
     pub(super) state: State,
-    /// For each topic, the positions of its fields in `series`, in the order in which they
-    /// appeared.
-    topics: HashMap<String, Vec<usize>>,
+    topics: HashMap<String, TopicFields>,
     series: Vec<PendingSeries>,
     /// The number of series and summaries in memory, for [`BUFFERED_MAX`].
     buffered: usize,
+    /// The number of those that have been written.
+    flushed: usize,
     /// Whether this is a replay. Readings are then not merged in memory, so that each rollup can
     /// skip those that it already has.
     is_replay: bool,
@@ -59,6 +59,16 @@ pub(super) struct Aggregator {
     path: String,
     /// The readings of one document, each as the position of its series in `series` and its value.
     values: Vec<(usize, f64)>,
+    alerts: Evaluator,
+}
+
+/// The positions of one topic's fields in `Aggregator::series`.
+#[derive(Default)]
+struct TopicFields {
+    /// The positions in the order in which the fields appeared.
+    positions: Vec<usize>,
+    /// The positions after the first [`LISTED_FIELDS_MAX`].
+    by_name: HashMap<String, usize>,
 }
 
 /// The unwritten readings of one series.
@@ -69,6 +79,30 @@ struct PendingSeries {
     summaries: Vec<Summary>,
     /// The id of the last document that contributed a reading.
     last_id: u64,
+}
+
+impl TopicFields {
+    /// Finds the field that follows `preceding` others in its document.
+    fn find(&self, field: &str, preceding: usize, series: &[PendingSeries]) -> Option<usize> {
+        // A device usually sends its fields in the same order.
+        let expected = self.positions.get(preceding).into_iter();
+        expected
+            .chain(self.positions.iter().take(LISTED_FIELDS_MAX))
+            .find(|position| {
+                series
+                    .get(**position)
+                    .is_some_and(|pending| pending.field == field)
+            })
+            .or_else(|| self.by_name.get(field))
+            .copied()
+    }
+
+    fn push(&mut self, field: &str, position: usize) {
+        if self.positions.len() >= LISTED_FIELDS_MAX {
+            self.by_name.insert(field.to_owned(), position);
+        }
+        self.positions.push(position);
+    }
 }
 
 impl PendingSeries {
@@ -83,6 +117,8 @@ impl PendingSeries {
             topic: &self.topic,
             field: &self.field,
             latest,
+            first_id: self.summaries.iter().map(|summary| summary.min_id).min()?,
+            arrival_id: self.last_id.cast_signed(),
         })
     }
 }
@@ -101,15 +137,44 @@ impl Aggregator {
     pub(super) fn new(state: State) -> Self {
         Self {
             is_replay: state.replay_id > state.counted_id,
+            alerts: Evaluator::new(&state),
             state,
             topics: HashMap::new(),
             series: Vec::new(),
             buffered: 0,
+            flushed: 0,
             skipped: SkippedReadings::default(),
             first_time: None,
             path: String::new(),
             values: Vec::new(),
         }
+    }
+
+    /// Counts `rows`, which are the documents up to `last_id`. It stops early once the transaction
+    /// has `updates_max` updates.
+    pub(super) fn count(
+        &mut self,
+        tables: &mut Tables<'_>,
+        rows: &[Row],
+        last_id: u64,
+        updates_max: usize,
+    ) -> Result<(), Error> {
+        let counted_id = self.state.counted_id;
+        for row in rows.iter().filter(|row| row.id > counted_id) {
+            if self.updates() >= updates_max {
+                return Ok(());
+            }
+            self.add(row);
+            self.state.counted_id = row.id;
+            self.flush_if_full(tables)?;
+        }
+        self.state.counted_id = counted_id.max(last_id);
+        Ok(())
+    }
+
+    /// Returns the number of latest readings and quarter hours that the transaction updates.
+    pub(super) fn updates(&self) -> usize {
+        self.flushed + self.buffered
     }
 
     /// Adds the readings of one document. They are first collected in `values`, because their time
@@ -126,35 +191,26 @@ impl Aggregator {
     fn collect_values(&mut self, row: &Row) -> i64 {
         let series = &mut self.series;
         let values = &mut self.values;
-        let topic = &row.topic;
-        let positions = match self.topics.get_mut(topic) {
-            Some(positions) => positions,
-            None => self.topics.entry(topic.clone()).or_default(),
+        let topic = &*readings::topic(row, &self.state);
+        let fields = match self.topics.get_mut(topic) {
+            Some(fields) => fields,
+            None => self.topics.entry(topic.to_owned()).or_default(),
         };
         let previous_series_count = series.len();
         let mut skipped = 0;
         let time = readings::visit(row, &self.state, &mut self.path, &mut |field, value| {
-            let is_field = |position: &usize| {
-                series
-                    .get(*position)
-                    .is_some_and(|pending| pending.field == field)
-            };
-            // A device usually sends its fields in the same order.
-            let expected = positions.get(values.len()).copied().filter(is_field);
             let exceeds_limit = values.len() == FIELDS_MAX
                 || field.len() > FIELD_BYTES_MAX
                 || topic.len() > TOPIC_BYTES_MAX;
             if exceeds_limit {
                 skipped += 1;
-            } else if let Some(position) =
-                expected.or_else(|| positions.iter().copied().find(is_field))
-            {
+            } else if let Some(position) = fields.find(field, values.len(), series) {
                 values.push((position, value));
             } else {
-                positions.push(series.len());
+                fields.push(field, series.len());
                 values.push((series.len(), value));
                 series.push(PendingSeries {
-                    topic: topic.clone(),
+                    topic: topic.to_owned(),
                     field: field.to_owned(),
                     summaries: Vec::new(),
                     last_id: 0,
@@ -162,10 +218,7 @@ impl Aggregator {
             }
         });
 
-        // The search above is linear in the topic's fields. Give new series a higher weight if the
-        // topic has many, so that a flush comes before the search gets slow.
-        let weight = 1 + positions.len() / FIELDS_PER_EXTRA_WEIGHT;
-        self.buffered += (series.len() - previous_series_count) * weight;
+        self.buffered += series.len() - previous_series_count;
         self.skipped.add(topic, skipped);
         time
     }
@@ -185,6 +238,8 @@ impl Aggregator {
                     time,
                     id: document_id.cast_signed(),
                 });
+                self.alerts
+                    .add(position, &pending.topic, &pending.field, summary.last);
                 let is_new = merge_or_insert(
                     &mut pending.summaries,
                     &summary,
@@ -216,12 +271,15 @@ impl Aggregator {
     fn flush(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
         let series = std::mem::take(&mut self.series);
         self.topics = HashMap::new();
-        self.buffered = 0;
+        self.flushed += std::mem::take(&mut self.buffered);
         let entries: Vec<_> = series.iter().filter_map(PendingSeries::entry).collect();
         let series_max = self.state.details.series_max;
         // Get the number that identifies each series in the database, which is `None` if
         // `series_max` prevents its creation.
         let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
+        let names = entries.iter().map(|entry| (entry.topic, entry.field));
+        self.alerts
+            .flush(tables, &mut self.state, names, &numbers)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
         // not look for a conflict. With SQLite, every rollup is treated as if it might exist.

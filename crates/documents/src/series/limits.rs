@@ -1,5 +1,6 @@
-//! Remembers the earlier limits of a collection's series, so that a cluster member that is behind
-//! counts and deletes what the leader did. Counting a document adds its readings to the series.
+//! Limits the number of a collection's series. Earlier limits are remembered, so that a cluster
+//! member that is behind counts and deletes what the leader did. Counting a document adds its
+//! readings to the series.
 //!
 //! Invariant: earlier limits delete only rollups that the leader has deleted.
 
@@ -22,7 +23,35 @@ pub(super) struct EarlierLimits {
     starts: [i64; 3],
 }
 
+/// Returns how many of a collection's `series_max` series one topic or device may have.
+pub fn topic_series_max(series_max: u64) -> u64 {
+    (series_max / 2)
+        .clamp(100, 1000)
+        .max(series_max / 100)
+        .min(series_max)
+}
+
 impl State {
+    /// Assigns a number to a series that begins with the document `id`, unless a limit prevents
+    /// that. `topic_count` counts the series of its topic.
+    pub(super) fn admit_series(
+        &mut self,
+        series_max: u64,
+        topic_count: &mut u64,
+        id: u64,
+    ) -> Option<i64> {
+        let details = &mut self.details;
+        let exceeds_share = details.shares_after.is_some_and(|after| id > after)
+            && *topic_count >= topic_series_max(series_max);
+        if exceeds_share || details.series_count >= series_max {
+            return None;
+        }
+        *topic_count += 1;
+        details.series_count += 1;
+        details.last_series += 1;
+        Some(details.last_series)
+    }
+
     /// Whether the limits have changed since the document with this id was counted.
     pub fn has_changed_limits_since(&self, id: u64) -> bool {
         let last = self.details.earlier_limits.last();

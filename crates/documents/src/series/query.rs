@@ -8,9 +8,12 @@
 //! bucket and the end of the last bucket.
 //!
 //! A query reads rollups if their periods align with its buckets. Otherwise it reads documents, and
-//! uses the rollups only to find the range of their ids.
+//! uses the rollups only to find the range of their ids. Where retention has deleted the aligned
+//! rollups, coarser ones make approximate buckets.
 
-use std::collections::{BTreeMap, HashMap};
+mod rollups;
+
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 use std::time::Instant;
@@ -18,10 +21,11 @@ use std::time::Instant;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
+use self::rollups::Fallback;
 use super::state::State;
 use super::step::Step;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{self, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST};
+use super::tables::{self, LATEST_SELECT_LIST};
 use super::{Series, readings};
 use crate::Error;
 use crate::control::{MemoryReservation, QueryControl};
@@ -34,12 +38,6 @@ const CELLS_MAX: i64 = 1_000_000;
 
 /// The most cells in memory at once, unless a single bucket has more groups.
 const BUFFERED_CELLS_MAX: usize = 32_768;
-
-/// The most rollups that one statement looks up, unless a single period has more.
-const STATEMENT_ROLLUPS_MAX: usize = 4 * BUFFERED_CELLS_MAX;
-
-/// The most periods that one statement names.
-const PERIODS_MAX: usize = 2000;
 
 /// Up to this many topics are named in the statement that reads documents.
 const TOPICS_MAX: usize = 200;
@@ -64,13 +62,15 @@ pub struct LatestReading {
     pub time: i64,
     /// The value.
     pub value: f64,
+    /// When the series last received any reading, in milliseconds since 1970.
+    pub received_at: i64,
     /// The number that identifies the series in the rollup tables.
     number: i64,
 }
 
 /// The time that a query asks for.
 pub struct Range {
-    /// The start of the range. The default is the time of the first reading.
+    /// The start of the range. The default is the time of the selected series' first reading.
     pub from: Option<i64>,
     /// The end of the range, which is not included. By default, all later readings are included.
     pub to: Option<i64>,
@@ -100,6 +100,8 @@ pub struct Bucket {
     pub avg: f64,
     /// The value with the latest time.
     pub last: f64,
+    /// Whether readings near the start or the end can be in the neighbouring bucket.
+    pub is_approximate: bool,
 }
 
 /// A query that is ready to run.
@@ -113,6 +115,8 @@ pub struct Plan<'a> {
     bounds: Vec<i64>,
     /// The rollups to read, or `None` to read the documents.
     source: Option<Resolution>,
+    /// The rollups for the oldest buckets, the coarsest first.
+    fallbacks: Vec<Fallback>,
 }
 
 struct Reader<'a> {
@@ -138,8 +142,9 @@ impl<'a> Series<'a> {
         self.read(deadline, |tables| {
             // `select` completes this condition by comparing the column with `keys`.
             let condition = if field.is_some() { "WHERE field" } else { "" };
+            let arrival_id = tables.arrival_id_sql()?;
             let select = format!(
-                "SELECT {LATEST_SELECT_LIST}, series, topic, field FROM {} {condition}",
+                "SELECT {LATEST_SELECT_LIST}, series, topic, field, {arrival_id} FROM {} AS own {condition}",
                 tables.series
             );
             // PostgreSQL refuses a NUL, which no stored name has.
@@ -157,7 +162,8 @@ impl<'a> Series<'a> {
                         field: field.to_owned(),
                         time,
                         value,
-                        number: row.integer(3)?,
+                        received_at: row.integer(6)? / 1000,
+number: row.integer(3)?,
                     });
                     memory.grow(size_of::<LatestReading>() + topic.len() + field.len())
                 },
@@ -165,6 +171,25 @@ impl<'a> Series<'a> {
         })?;
         series.sort_unstable_by(|a, b| (&a.topic, &a.field).cmp(&(&b.topic, &b.field)));
         Ok(series)
+    }
+
+    /// Returns the times of the first and the last reading of some series. The first can be the
+    /// start of its rollup.
+    pub fn time_range(
+        self,
+        state: &State,
+        selected: &[LatestReading],
+        deadline: Instant,
+    ) -> Result<Option<(i64, i64)>, Error> {
+        let members: Vec<_> = selected.iter().map(|series| (series, 0)).collect();
+        let reader = Reader {
+            series: self,
+            state,
+            deadline,
+            members: &members,
+            groups: 1,
+        };
+        Ok(reader.first_time()?.zip(reader.last_time()?))
     }
 
     /// Prepares a query of some series of one field, each with the number of its group.
@@ -195,7 +220,7 @@ impl<'a> Series<'a> {
 impl<'a> Reader<'a> {
     /// Chooses the step and the resolution with which to read `range`.
     fn into_plan(self, range: &Range) -> Result<Plan<'a>, Error> {
-        let (from, to) = range.resolve(self.state)?;
+        let (from, to) = range.resolve(&self)?;
         let span = (to - from).max(1);
         let buckets_max = BUCKETS_MAX
             .min(CELLS_MAX / i64::try_from(self.groups).unwrap_or(i64::MAX))
@@ -221,13 +246,17 @@ impl<'a> Reader<'a> {
             if range.step.is_none() && is_too_slow_as_default {
                 continue;
             }
-            let is_truncated = self.is_truncated(source, &bounds)?;
-            best = Some((step, bounds, source, is_truncated));
+            let fallbacks = source.map_or_else(Vec::new, |source| {
+                self.choose_fallbacks(source, step, &bounds)
+            });
+            let oldest = fallbacks.first().map(|fallback| fallback.resolution);
+            let is_truncated = self.is_truncated(oldest.or(source), &bounds)?;
+            best = Some((step, bounds, source, fallbacks, is_truncated));
             if !is_truncated || step.milliseconds() >= Resolution::Day.milliseconds() {
                 break;
             }
         }
-        let Some((step, bounds, source, is_truncated)) = best else {
+        let Some((step, bounds, source, fallbacks, is_truncated)) = best else {
             let suggestion = fitting_steps(span, buckets_max).next();
             return Err(too_many_buckets(buckets_max, self.groups, suggestion));
         };
@@ -237,6 +266,7 @@ impl<'a> Reader<'a> {
             reader: self,
             bounds,
             source,
+            fallbacks,
         })
     }
 }
@@ -271,7 +301,8 @@ impl LatestReading {
         let topic = Value::from(&*self.topic);
         let time = self.time;
         let value = Value::from(self.value);
-        format!(r#"{{"topic":{topic},"time":{time},"value":{value}}}"#)
+        let received_at = self.received_at;
+        format!(r#"{{"topic":{topic},"time":{time},"value":{value},"received_at":{received_at}}}"#)
     }
 }
 
@@ -286,6 +317,9 @@ impl Bucket {
             json,
             r#"{{"time":{time},"count":{count},"min":{min},"max":{max},"avg":{avg},"last":{last}"#
         );
+        if self.is_approximate {
+            json.push_str(r#","approximate":true"#);
+        }
         if let Some(label) = label {
             json.push(',');
             json.push_str(label);
@@ -296,7 +330,7 @@ impl Bucket {
 
 impl Range {
     /// Returns the start and the end of the range, with the defaults filled in.
-    fn resolve(&self, state: &State) -> Result<(i64, i64), Error> {
+    fn resolve(&self, reader: &Reader<'_>) -> Result<(i64, i64), Error> {
         if let (Some(from), Some(to)) = (self.from, self.to)
             && from > to
         {
@@ -304,11 +338,16 @@ impl Range {
                 "from is later than to: swap them".to_owned(),
             ));
         }
-        let stored = state.time_range();
-        let stored_start = stored.map(|(first, _)| first);
-        let stored_end = stored.map(|(_, last)| last + 1);
-        let from = self.from.or(stored_start).or(self.to).unwrap_or(0);
-        let to = self.to.or(stored_end).unwrap_or(from);
+        let from = match self.from {
+            Some(from) => Some(from),
+            None => reader.first_time()?,
+        };
+        let to = match self.to {
+            Some(to) => Some(to),
+            None => reader.last_time()?.map(|last| last + 1),
+        };
+        let from = from.or(to).unwrap_or(0);
+        let to = to.unwrap_or(from);
         Ok((from.min(to).clamp(0, TIME_MAX), to.clamp(0, TIME_MAX)))
     }
 }
@@ -326,9 +365,10 @@ impl Plan<'_> {
             let bounds = rest.get(..=batch_size).unwrap_or(rest);
             let cells = self.read_cells(bounds)?;
             for (time, cells) in bounds.iter().zip(cells.chunks(groups)) {
+                let is_approximate = self.fallbacks.iter().any(|fallback| *time < fallback.end);
                 for (group, cell) in cells.iter().enumerate() {
                     let Some(summary) = cell else { continue };
-                    if each(summary_to_bucket(*time, group, summary)).is_break() {
+                    if each(summary_to_bucket(*time, group, summary, is_approximate)).is_break() {
                         return Ok(());
                     }
                 }
@@ -342,8 +382,8 @@ impl Plan<'_> {
     fn read_cells(&self, bounds: &[i64]) -> Result<Vec<Option<Summary>>, Error> {
         let groups = self.reader.groups;
         let mut cells: Vec<Option<Summary>> = vec![None; (bounds.len() - 1) * groups];
-        let mut add = |group: usize, summary: &Summary| {
-            let next_bucket = bounds.partition_point(|start| *start <= summary.time());
+        let mut add = |time: i64, group: usize, summary: &Summary| {
+            let next_bucket = bounds.partition_point(|start| *start <= time);
             let Some(bucket) = next_bucket.checked_sub(1) else {
                 return;
             };
@@ -353,9 +393,23 @@ impl Plan<'_> {
                 None => {}
             }
         };
+        let mut from = bounds.first().copied().unwrap_or(0);
+        let to = bounds.last().copied().unwrap_or(0);
+        let reader = &self.reader;
+        for &Fallback { resolution, end } in &self.fallbacks {
+            reader.read_rollups(resolution, &[from, to.min(end)], &mut |group, summary| {
+                add(
+                    reader.representative_time(resolution, summary),
+                    group,
+                    summary,
+                );
+            })?;
+            from = from.max(end);
+        }
+        let mut add_exact = |group: usize, summary: &Summary| add(summary.time(), group, summary);
         match self.source {
-            Some(resolution) => self.reader.read_rollups(resolution, bounds, &mut add)?,
-            None => self.reader.read_documents(bounds, &mut add)?,
+            Some(resolution) => reader.read_rollups(resolution, &[from, to], &mut add_exact)?,
+            None => reader.read_documents(bounds, &mut add_exact)?,
         }
         Ok(cells)
     }
@@ -430,57 +484,6 @@ impl Reader<'_> {
         Ok(ids)
     }
 
-    /// Reads the rollups that overlap the buckets.
-    fn read_rollups(
-        &self,
-        resolution: Resolution,
-        bounds: &[i64],
-        each: &mut dyn FnMut(usize, &Summary),
-    ) -> Result<(), Error> {
-        let (Some(from), Some(to)) = (bounds.first(), bounds.last()) else {
-            return Ok(());
-        };
-        let Some((first, last)) = self.state.time_range() else {
-            return Ok(());
-        };
-        if self.members.is_empty() {
-            return Ok(());
-        }
-
-        let groups: BTreeMap<_, _> = self
-            .members
-            .iter()
-            .map(|(series, group)| (series.number, *group))
-            .collect();
-        let numbers = join_with_commas(groups.keys().copied());
-        let length = resolution.milliseconds();
-        let first_period = resolution.period_start(first.max(*from)) / length;
-        let last_period = last.min(to - 1) / length;
-        let mut periods = (first_period..=last_period)
-            .map(|period| period * length)
-            .peekable();
-
-        let batch_size = (STATEMENT_ROLLUPS_MAX / groups.len()).clamp(1, PERIODS_MAX);
-        while periods.peek().is_some() {
-            self.check_deadline_and_cancellation()?;
-            let times = join_with_commas(periods.by_ref().take(batch_size));
-            self.series.read(self.deadline, |tables| {
-                let table = tables.rollups(resolution);
-                let select = format!(
-                    "SELECT {SUMMARY_SELECT_LIST}, series FROM {table} \
-                     WHERE time IN ({times}) AND series IN ({numbers})"
-                );
-                tables.db.select(&select, None, &mut |row| {
-                    if let Some(group) = groups.get(&row.integer(SUMMARY_COLUMNS)?) {
-                        each(*group, &tables::summary_from_row(row)?);
-                    }
-                    Ok(())
-                })
-            })?;
-        }
-        Ok(())
-    }
-
     /// Reads the buckets' readings from the documents, and passes each to `each` with its group.
     fn read_documents(
         &self,
@@ -498,8 +501,9 @@ impl Reader<'_> {
             .iter()
             .map(|(series, group)| (&*series.topic, *group))
             .collect();
-        let topics =
-            (groups.len() <= TOPICS_MAX).then(|| groups.keys().copied().collect::<Vec<_>>());
+        // The topic of a device's series is not that of its documents.
+        let names_topics = groups.len() <= TOPICS_MAX && !self.state.has_devices();
+        let topics = names_topics.then(|| groups.keys().copied().collect::<Vec<_>>());
 
         let mut after = (min_id - 1).cast_unsigned();
         let last = max_id.cast_unsigned();
@@ -511,7 +515,7 @@ impl Reader<'_> {
             })?;
             after = reached_id;
             for row in &rows {
-                let Some(group) = groups.get(row.topic.as_str()) else {
+                let Some(group) = groups.get(&*readings::topic(row, self.state)) else {
                     continue;
                 };
                 if let Some(reading) = self.find_reading(row, &first.field, &mut path) {
@@ -547,7 +551,7 @@ impl Reader<'_> {
     }
 }
 
-fn summary_to_bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
+fn summary_to_bucket(time: i64, group: usize, summary: &Summary, is_approximate: bool) -> Bucket {
     #[expect(clippy::cast_precision_loss, reason = "a count is far below 2^53")]
     let mean = summary.sum / summary.count as f64;
     Bucket {
@@ -559,12 +563,6 @@ fn summary_to_bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
         // Rounding must not move the mean outside the range of the values.
         avg: mean.max(summary.min).min(summary.max),
         last: summary.last.value,
+        is_approximate,
     }
-}
-
-fn join_with_commas(numbers: impl Iterator<Item = i64>) -> String {
-    numbers
-        .map(|number| number.to_string())
-        .collect::<Vec<_>>()
-        .join(",")
 }

@@ -8,7 +8,7 @@
 //! A query that ends with `WHERE column` is completed by `Transaction::select`, which compares the
 //! column with the given keys. In an `ON CONFLICT` clause, `own` is the existing row.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use menzil_model::CollectionName;
 
@@ -47,7 +47,7 @@ pub(super) struct RollupRow {
 
 pub(super) struct Tables<'a> {
     pub(super) db: &'a mut dyn Transaction,
-    name: &'a CollectionName,
+    pub(super) name: &'a CollectionName,
     /// The SQL name of the table that lists the series with their latest readings.
     pub(super) series: String,
     /// The SQL names of the rollup tables, from the finest resolution to the coarsest.
@@ -59,6 +59,9 @@ pub(super) struct Entry<'a> {
     pub(super) topic: &'a str,
     pub(super) field: &'a str,
     pub(super) latest: Reading,
+    /// The lowest and the highest id of the documents that are being added to the series.
+    pub(super) first_id: i64,
+    pub(super) arrival_id: i64,
 }
 
 impl RollupRow {
@@ -149,15 +152,20 @@ impl<'a> Tables<'a> {
         Ok(state)
     }
 
+    /// Returns the end of a `CREATE TABLE` statement.
+    pub(super) fn table_options(&self) -> &'static str {
+        // The free space that `fillfactor` leaves in each page lets PostgreSQL update a row without
+        // changing its index.
+        match self.db.dialect() {
+            Dialect::Sqlite => "WITHOUT ROWID",
+            Dialect::Postgres => "WITH (fillfactor = 80)",
+        }
+    }
+
     fn create_tables(&mut self) -> Result<(), Error> {
         let integer = "bigint NOT NULL";
         let float = "double precision NOT NULL";
-        // The free space that `fillfactor` leaves in each page lets PostgreSQL update a row without
-        // changing its index.
-        let options = match self.db.dialect() {
-            Dialect::Sqlite => "WITHOUT ROWID",
-            Dialect::Postgres => "WITH (fillfactor = 80)",
-        };
+        let options = self.table_options();
         let primary_key = |kind: &str| {
             format!(
                 "CONSTRAINT {} PRIMARY KEY",
@@ -242,9 +250,9 @@ impl<'a> Tables<'a> {
             .insert(&self.db.table(SERIES_STATE), &columns, &conflict)
     }
 
-    /// Creates missing series while there are fewer than `series_max`, and updates their latest
-    /// readings. Returns the number that identifies each entry's series. The number is `None` if
-    /// the limit prevented the series' creation.
+    /// Creates missing series within `series_max` and each topic's share of it, and updates their
+    /// latest readings and arrivals. Returns the number that identifies each entry's series. The
+    /// number is `None` if a limit prevented the series' creation.
     pub(super) fn upsert_series(
         &mut self,
         state: &mut State,
@@ -267,31 +275,38 @@ impl<'a> Tables<'a> {
                 Ok(())
             })?;
         let mut stored = HashMap::with_capacity(entries.len());
+        let mut topic_counts = HashMap::<&str, u64>::new();
         for ((topic, field), (number, latest)) in &found {
+            *topic_counts.entry(topic).or_default() += 1;
             stored.insert((topic.as_str(), field.as_str()), Some((*number, *latest)));
         }
 
         let mut numbers = Vec::new();
         let mut changed = HashMap::new();
-        let details = &mut state.details;
+        let mut arrivals = BTreeMap::new();
         for entry in entries {
             let stored_series = stored.entry((entry.topic, entry.field)).or_default();
             let number_to_update = match *stored_series {
                 Some((number, latest)) => entry.latest.supersedes(latest).then_some(number),
-                None if details.series_count < series_max => {
-                    details.series_count += 1;
-                    details.last_series += 1;
-                    Some(details.last_series)
+                None => {
+                    let topic_count = topic_counts.entry(entry.topic).or_default();
+                    state.admit_series(series_max, topic_count, entry.first_id.cast_unsigned())
                 }
-                None => None,
             };
             if let Some(number) = number_to_update {
                 *stored_series = Some((number, entry.latest));
                 changed.insert(number, entry);
             }
+            if let Some((number, latest)) = *stored_series
+                && entry.arrival_id > latest.id
+            {
+                let id = arrivals.entry(number).or_insert(0);
+                *id = entry.arrival_id.max(*id);
+            }
             numbers.push(stored_series.map(|(number, _)| number));
         }
         self.save_latest(changed)?;
+        self.save_arrivals(&arrivals)?;
         Ok(numbers)
     }
 
@@ -434,8 +449,11 @@ impl<'a> Tables<'a> {
                 self.series,
                 id_condition("latest_id")
             );
-            let count = &mut state.details.series_count;
-            *count = count.saturating_sub(self.db.execute(&delete)?);
+            let ended = self.db.execute(&delete)?;
+            if ended > 0 {
+                state.details.series_count = state.details.series_count.saturating_sub(ended);
+                self.delete_unused_arrivals()?;
+            }
         }
         Ok(deleted)
     }
@@ -451,14 +469,7 @@ impl<'a> Tables<'a> {
         topics: Option<&[&str]>,
     ) -> Result<(Vec<Row>, u64), Error> {
         let table = self.db.table(self.name.as_str());
-        let (text, size) = match self.db.dialect() {
-            Dialect::Sqlite => ("json(doc)", "octet_length(doc)"),
-            // A large value may be stored compressed, so estimate 20 times its stored size.
-            Dialect::Postgres => (
-                "doc::text",
-                "pg_column_size(doc)::bigint * CASE WHEN pg_column_size(doc) > 1000 THEN 20 ELSE 1 END",
-            ),
-        };
+        let (text, size) = self.document_sql();
         let topic_condition = topics.map_or_else(String::new, topic_condition_sql);
         let range = |last| {
             format!(
@@ -484,6 +495,18 @@ impl<'a> Tables<'a> {
             })?;
         }
         Ok((rows, page_end.unwrap_or(last)))
+    }
+
+    /// Returns the expressions for a document's text and for its approximate size.
+    pub(super) fn document_sql(&self) -> (&'static str, &'static str) {
+        match self.db.dialect() {
+            Dialect::Sqlite => ("json(doc)", "octet_length(doc)"),
+            // A large value may be stored compressed, so estimate 20 times its stored size.
+            Dialect::Postgres => (
+                "doc::text",
+                "pg_column_size(doc)::bigint * CASE WHEN pg_column_size(doc) > 1000 THEN 20 ELSE 1 END",
+            ),
+        }
     }
 
     /// Runs `select_sizes`, which lists the ids and sizes of documents. Returns the id at which the
@@ -534,8 +557,13 @@ pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
 
 /// Reads the columns [`SUMMARY_SELECT_LIST`], which come first.
 pub(super) fn summary_from_row(row: &dyn Record) -> Result<Summary, Error> {
+    // A correction that began during a query has marked this rollup as stale.
+    let count = row.integer(0)?;
+    if count <= 0 {
+        return Err(being_corrected());
+    }
     Ok(Summary {
-        count: row.integer(0)?,
+        count,
         min: row.float(1)?,
         max: row.float(2)?,
         sum: row.float(3)?,
@@ -559,7 +587,11 @@ pub(super) fn series_not_found(name: &CollectionName) -> Error {
     ))
 }
 
-fn replace_on_conflict(key: &str, columns: &str) -> String {
+pub(super) fn being_corrected() -> Error {
+    Error::Unavailable("the series are being corrected: try again later".to_owned())
+}
+
+pub(super) fn replace_on_conflict(key: &str, columns: &str) -> String {
     let assignments = columns
         .split(", ")
         .map(|column| format!("{column} = excluded.{column}"));

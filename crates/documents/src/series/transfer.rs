@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::stable::StablePages;
 use super::Series;
+use super::alerts::AlertPage;
 use super::state::State;
 use super::summary::{Resolution, Summary};
 use super::tables::{
@@ -52,6 +53,9 @@ pub struct Page {
     rows: Vec<(String, String, Summary)>,
     /// The position of the next page, or `None` in the last page.
     pub next: Option<Position>,
+    /// In a backup, the series are followed by pages that contain only alerts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    alerts: Option<Box<AlertPage>>,
 }
 
 /// Adjusts the pages of a backup for a restore to an earlier time, the restore point. It removes
@@ -94,8 +98,9 @@ impl Position {
     }
 
     /// Returns the statement that reads the page. The columns of a summary or a reading are
-    /// followed by the time, the series, the topic and the field.
-    fn statement(self, tables: &Tables<'_>) -> String {
+    /// followed by the time, the series, the topic and the field. A latest reading has its series'
+    /// highest document id in place of the time.
+    fn statement(self, tables: &Tables<'_>, arrival_id: &str) -> String {
         let series = &tables.series;
         // The default sorts before every row.
         let (time, number) = self.after.unwrap_or((i64::MIN + 1, 0));
@@ -106,17 +111,29 @@ impl Position {
                 tables.rollups(resolution)
             ),
             None => format!(
-                "SELECT {LATEST_SELECT_LIST}, 0, series, topic, field FROM {series} WHERE series > {number} \
-                 ORDER BY series LIMIT {PAGE_ROWS}"
+                "SELECT {LATEST_SELECT_LIST}, {arrival_id}, series, topic, field FROM {series} AS own \
+                 WHERE series > {number} ORDER BY series LIMIT {PAGE_ROWS}"
             ),
+        }
+    }
+}
+
+impl From<AlertPage> for Page {
+    fn from(alerts: AlertPage) -> Self {
+        Self {
+            source: State::default(),
+            position: Position::default(),
+            rows: Vec::new(),
+            next: Some(Position::default()),
+            alerts: Some(alerts.into()),
         }
     }
 }
 
 impl Page {
     /// Returns the state of the series from which the page was read.
-    pub fn into_source(self) -> State {
-        self.source
+    pub fn source(&self) -> &State {
+        &self.source
     }
 
     /// Whether the page need not be sent, because it is empty and not the last.
@@ -144,7 +161,15 @@ impl Rewind {
 
     /// Removes the readings after the restore point from a page. Call it with each page in order.
     pub fn apply(&mut self, page: &mut Page) {
-        page.rows.retain(|(_, _, summary)| {
+        if let Some(alerts) = &mut page.alerts {
+            alerts.rewind(self.last_id);
+        }
+        let has_latest_readings = page.position.resolution().is_none();
+        page.rows.retain_mut(|(_, _, summary)| {
+            // The rollups supply the last arrival before the restore point.
+            if has_latest_readings && summary.max_id > self.last_id {
+                summary.max_id = summary.min_id;
+            }
             if summary.max_id <= self.last_id {
                 return true;
             }
@@ -181,7 +206,8 @@ impl Series<'_> {
                 counted_id,
                 ..position
             };
-            let select = position.statement(tables);
+            let arrival_id = tables.arrival_id_sql()?;
+            let select = position.statement(tables, &arrival_id);
 
             let mut rows = Vec::new();
             let mut count = 0;
@@ -190,7 +216,10 @@ impl Series<'_> {
                 let (summary, time_column) = match position.resolution() {
                     Some(_) => (tables::summary_from_row(row)?, SUMMARY_COLUMNS),
                     None => (
-                        Summary::from_reading(tables::reading_from_row(row, 0)?),
+                        Summary {
+                            max_id: row.integer(LATEST_COLUMNS)?,
+                            ..Summary::from_reading(tables::reading_from_row(row, 0)?)
+                        },
                         LATEST_COLUMNS,
                     ),
                 };
@@ -216,12 +245,16 @@ impl Series<'_> {
                 position,
                 rows,
                 next,
+                alerts: None,
             }))
         })
     }
 
     /// Stores one page and returns the new state. Call it with the pages of a transfer in order.
     pub fn write_page(self, page: &Page) -> Result<State, Error> {
+        if let Some(alerts) = &page.alerts {
+            return self.write_alert_page(alerts);
+        }
         self.write(|tables| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
@@ -229,6 +262,8 @@ impl Series<'_> {
                 topic,
                 field,
                 latest: summary.last,
+                first_id: summary.min_id,
+                arrival_id: summary.max_id,
             });
             // The source has already applied the limit on the number of series.
             let numbers =
@@ -277,6 +312,9 @@ impl Series<'_> {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.copy_settings_from(source);
+            if let (Some(own), Some(source)) = (&mut state.details.alerts, source.alerts()) {
+                own.follow(source);
+            }
             if state.counted_id >= source.counted_id {
                 state.has_gap = false;
             }

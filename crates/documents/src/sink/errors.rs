@@ -64,7 +64,12 @@ pub(super) fn disk_full() -> Error {
 }
 
 pub(super) fn is_disk_full(error: &Error) -> bool {
-    matches!(error, Error::Unavailable(text) if text == DISK_FULL_MESSAGE)
+    matches!(error, Error::Unavailable(text) if is_disk_full_message(text))
+}
+
+/// Whether the text of an error says that the disk is full.
+pub fn is_disk_full_message(text: &str) -> bool {
+    text == DISK_FULL_MESSAGE
 }
 
 /// The error for a failure that SQLite reports neither as corruption nor as a full disk.

@@ -46,16 +46,40 @@ pub(super) fn table(name: &CollectionName) -> String {
 /// The table with one row for each collection that has series.
 pub(crate) const SERIES_STATE: &str = "_rollups";
 
+/// The table with the last correction of each collection that has had one.
+pub(crate) const CORRECTIONS: &str = "_corrections";
+
 /// The tables of a collection's time series: the list of the series, and their summaries (rollups)
 /// by quarter hour, hour and day.
 pub(crate) fn series_tables(name: &CollectionName) -> [String; 4] {
+    ["series", "rollup_15m", "rollup_1h", "rollup_1d"].map(|kind| series_table(name, kind))
+}
+
+/// The kinds of the series' tables that are created at their first use. Release 0.3.0 ignores them.
+const OPTIONAL_SERIES_KINDS: &[&str] = &["arrivals", "alerts"];
+
+pub(crate) fn optional_series_tables(name: &CollectionName) -> impl Iterator<Item = String> {
+    OPTIONAL_SERIES_KINDS
+        .iter()
+        .map(move |kind| series_table(name, kind))
+}
+
+/// All tables that a collection's series can have.
+pub(crate) fn all_series_tables(name: &CollectionName) -> impl Iterator<Item = String> {
+    series_tables(name)
+        .into_iter()
+        .chain(optional_series_tables(name))
+}
+
+/// One table of a collection's series. `kind` has at most 10 bytes.
+pub(crate) fn series_table(name: &CollectionName, kind: &str) -> String {
     let suffix = match name.as_str().split_at_checked(SERIES_PREFIX_BYTES) {
         Some((start, _)) if name.as_str().len() > SERIES_NAME_BYTES_MAX => {
             format!("{start}~{:032x}", hash(name.as_str()))
         }
         Some(_) | None => name.to_string(),
     };
-    ["series", "rollup_15m", "rollup_1h", "rollup_1d"].map(|kind| format!("_{kind}_{suffix}"))
+    format!("_{kind}_{suffix}")
 }
 
 /// The name of the index on one of a table's columns.

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
-use menzil_documents::series::{Rewind, Series};
+use menzil_documents::series::{Repeats, Rewind, Series, Settings};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
@@ -25,7 +25,7 @@ use super::history::History;
 use super::receiver::{create_directory, create_private_file, sync_directory};
 use super::saved::Saved;
 use super::staging::StagingDatabase;
-use crate::rules::Entry;
+use crate::rules::{Entry, Rules};
 use crate::{identity, sqlite_directory};
 
 /// The marker file that exists from a restore until the first start.
@@ -225,6 +225,11 @@ fn restore_collection(
             "older documents are not restored, because it was deleted before the backup had \
              copied it; use an earlier backup",
         )
+    } else if history.has_later_correction() {
+        Some(
+            "a correction from after the restore point is not undone, because the backup copied the \
+             collection later; use an earlier backup",
+        )
     } else if may_lack_trimmed_documents {
         Some(
             "documents that retention deleted before the backup had copied it are not restored; \
@@ -261,6 +266,8 @@ struct CollectionWriter<'a> {
     bytes: usize,
     /// The first and last id of all rows that have been added.
     ids: Option<(u64, u64)>,
+    /// The recent readings with their settings, while the rules drop repeats.
+    repeats: Option<(Settings, Repeats)>,
 }
 
 impl<'a> CollectionWriter<'a> {
@@ -272,6 +279,7 @@ impl<'a> CollectionWriter<'a> {
             rows: Vec::new(),
             bytes: 0,
             ids: None,
+            repeats: None,
         })
     }
 
@@ -345,6 +353,7 @@ impl<'a> CollectionWriter<'a> {
             let mut rows = Vec::new();
             let mut ignored_warnings = Vec::new();
             rules.append_rows(first_id, entry, &mut rows, &mut ignored_warnings);
+            let rows = self.mark_repeats(rules, rows)?;
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| {
                 history.add_document(staged.sequence, &row);
@@ -356,6 +365,24 @@ impl<'a> CollectionWriter<'a> {
             is_damaged,
             first_waiting,
         })
+    }
+
+    /// Marks the repeated readings among the rows of a message, as the server did.
+    fn mark_repeats(&mut self, rules: &Rules, rows: Vec<Row>) -> Result<Vec<Row>, Error> {
+        let previous = self.repeats.take();
+        let Some(Some(settings)) = rules.drops_repeats().then(|| rules.series_settings()) else {
+            return Ok(rows);
+        };
+        let mut repeats = match previous {
+            Some((previous_settings, repeats)) if previous_settings == settings => repeats,
+            Some(_) | None => {
+                self.commit(self.cursor)?;
+                Repeats::load(Series::new(self.sink.database()?, &self.name), &settings)?
+            }
+        };
+        let rows = repeats.mark(&rows).into_owned();
+        self.repeats = Some((settings, repeats));
+        Ok(rows)
     }
 
     /// Adds the time series of a snapshot as they were at the restore point. Returns whether some

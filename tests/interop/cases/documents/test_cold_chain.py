@@ -26,7 +26,7 @@ def test_the_alerts_fire_after_their_time(tmp_path):
     def probe(topic, values, times="0+60x30", instance="a"):
         labels = f'{{field="celsius",topic="{topic}",instance="{instance}"}}'
         return [{"series": f"menzil_series_value{labels}", "values": values},
-                {"series": f"menzil_series_timestamp_seconds{labels}", "values": times}]
+                {"series": f"menzil_series_received_timestamp_seconds{labels}", "values": times}]
 
     def firing(minute, **topics):
         labels = [f'alertname="ColdChain{alert}",topic="{topic}"'.removesuffix(',topic=""')
@@ -84,20 +84,21 @@ def test_prometheus_logs_in_and_fills_the_dashboard(node, tmp_path, until):
     api.put("ingest-rules/%2F/readings", RULE)
     api.put("users/prometheus", {"password": "s3cret", "tags": "management"})
     api.put("permissions/%2F/prometheus", {"configure": "", "write": "", "read": "^readings$"})
-    values = {"cold/good": 8, "cold/warm": 9.5, "cold/cold": 1.5, "cold/silent": 4}
-    times = dict.fromkeys(values, now) | {"cold/silent": now - 7200}
+    values = {"cold/good": 8, "cold/warm": 9.5, "cold/cold": 1.5, "cold/late": 4}
+    times = dict.fromkeys(values, now) | {"cold/late": now - 7200}
     send(own, [(topic, json.dumps({"ts": times[topic], "celsius": value, "volts": 12}).encode())
                for topic, value in values.items()])
     dashboard = json.loads((EXAMPLE / "dashboard.json").read_text())
     with prometheus(tmp_path / "prometheus", api.port) as query:
-        until(lambda: query('ALERTS{alertname="ColdChainProbeSilent"}'), "the first scrape", limit=60)
-        for alert, topic in ("TooWarm", "cold/warm"), ("TooCold", "cold/cold"), ("ProbeSilent", "cold/silent"):
+        until(lambda: query('ALERTS{alertname="ColdChainTooWarm"}'), "the first scrape", limit=60)
+        for alert, topic in ("TooWarm", "cold/warm"), ("TooCold", "cold/cold"):
             assert list(until(lambda name=alert: query(f'ALERTS{{alertname="ColdChain{name}"}}'))) == [topic]
+        assert query('ALERTS{alertname="ColdChainProbeSilent"}') == {}, "a late clock is no silence"
         panels = {panel["title"]: query(panel["targets"][0]["expr"].replace("$topic", ".*"))
                   for panel in dashboard["panels"]}
         choices = re.fullmatch(r"label_values\((.*), topic\)", dashboard["templating"]["list"][1]["query"])
         assert query(choices[1]) == values
     ages = panels.pop("Age of the latest reading")
-    assert ages["cold/silent"] - ages["cold/good"] == pytest.approx(7200)
-    assert panels == {"Probes": {None: 4}, "Outside 2 to 8 °C": {None: 2}, "Silent for 10 minutes": {None: 1},
+    assert ages.keys() == values.keys() and ages["cold/late"] <= ages["cold/good"]
+    assert panels == {"Probes": {None: 4}, "Outside 2 to 8 °C": {None: 2}, "Silent for 10 minutes": {None: 0},
                       "Temperature": values, "Latest temperature": values}

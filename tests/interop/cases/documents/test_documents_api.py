@@ -92,7 +92,8 @@ def test_indexes_and_deletion(broker):
     [listed] = api.get("collections/%2F")
     assert listed.pop("bytes") > 0
     assert listed == {"name": "readings", "count": 3, "indexes": ["gps.lat"], "backlog": 0, "refused": 0,
-                      "dropped": 0, "not_json": 0, "bad_times": 0, "series_skipped": 0, "error": None}
+                      "dropped": 0, "not_json": 0, "bad_times": 0, "series_skipped": 0, "series_bytes": None,
+                      "error": None}
     assert api.request("DELETE", f"{AT}/indexes/gps.lat").status == 204
     assert api.request("DELETE", AT).status == 400, "a rule names it"
     api.delete("ingest-rules/%2F/readings")

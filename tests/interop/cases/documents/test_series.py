@@ -19,7 +19,7 @@ from support.collection_files import FILE, RELEASE, checkpoint, overwrite, posit
 from support.doctor_repairs import clears
 from support.ingest import find, postgres, postgres_server, sink  # noqa: F401
 from support.readings import add_user
-from support.series import AT, DAY, HOUR, RULE, START, check, documents, expected, fleet, send, with_times
+from support.series import AT, DAY, HOUR, RULE, START, check, check_arrivals, documents, expected, fleet, send, with_times
 from test_backup import following
 from test_full_disk import small_disk  # noqa: F401
 
@@ -76,7 +76,8 @@ def test_a_query_selects_by_topic_and_time_and_names_its_limits(node, sink):
     assert [one["last"] for one in api.get(AT, step="1s", topic="site/+/x'y", **both)] == [8]
     assert api.get(AT, step="1h", topic="other/#", **both) == api.get(AT, field="none\0") == []
     assert api.request("GET", AT, **both).headers["Menzil-Step"] == "30s"
-    assert [one["topic"] for one in api.get(f"{AT}/latest", field="temp", silent="1h")] == ["site/a/x"]
+    assert api.get(f"{AT}/latest", field="temp", silent="1h") == []
+    assert len(api.get(f"{AT}/latest", field="temp", silent="1ms")) == 2
     assert "use step=15m" in refusal(own, field="temp", step="1m", **{"from": "now-1y"})
     for options, words in [({"step": "hourly"}, "such as 15m"), ({"by": "room"}, "topic, site, device"),
                            ({"timezone": "Mars"}, "Europe/Istanbul"), ({"from": "then"}, "ISO 8601"),
@@ -304,6 +305,7 @@ def test_each_restore_point_has_exactly_the_earlier_readings(node, tmp_path):
     for count in 300, 500, 600:
         restore(own, backup, str(count), *(["--before", published[count - 600]] if count < 600 else []))
         assert documents(own.api()) == original[:2 * count]
+        check_arrivals(own.api())
         check(own.api())
         send(own, as_arrays(4, 50))
         own.crash()
@@ -319,6 +321,7 @@ def test_a_backup_has_the_rollups_of_deleted_documents(node, tmp_path, until):
     checkpoint(own)
     menzil("backup", tmp_path / "backup", "--data-dir", own.data)
     restore(own, tmp_path / "backup", "restored")
+    check_arrivals(own.api(), docs)
     check(own.api(), docs, ["15m", "1h", "1d"])
 
 
@@ -340,6 +343,7 @@ def test_a_repair_keeps_the_series(node, table):
     with contextlib.closing(sqlite3.connect(own.data / FILE)) as db:
         assert "USING" in str(db.execute("explain query plan select id from readings where topic = 'a'").fetchall())
     own.start()
+    check_arrivals(own.api(), docs)
     check(own.api(), docs, ["15m", "1h", "1d"])
 
 

@@ -52,7 +52,7 @@ def test_json_is_the_result_of_the_api(own):
         ("series", AT, {}),
         ("series", AT, {"step": "1d", "by": "site", "timezone": "-03:00", "topic": "site/+/d1"}),
         ("series", AT, {"step": "1h", "from": f"{DATE}T06:00+03:00", "to": START + DAY, "topic": "site/s1/#"}),
-        ("latest", f"{AT}/latest", {"topic": "site/s0/+", "silent": "1h"}),
+        ("latest", f"{AT}/latest", {"topic": "site/s0/+", "silent": "1ms"}),
     ]:
         flags = [word for name, value in options.items() for word in (f"--{name}", value)]
         expected = own.api().get(route, field="air.rh", **options)
@@ -74,7 +74,7 @@ def test_a_pipe_gets_tables(own):
     assert (titles, total) == (["topic", "value", "time", "age"], ["2", "topics"])
     assert first[:3] == ["site/a/x", "2", f"{DATE}T02:00:00Z"]
     assert second[:3] == ["site/b/y", "-0.25", f"{DATE}T00:00:00Z"]
-    assert re.fullmatch(r"\dd\d\dh", first[3])
+    assert re.fullmatch(r"[\dms]+", first[3]), "the age is measured by arrival"
     listed = run(own, "series")
     assert cells(listed)[:2] == [["field", "topics"], ["temp", "2"]]
     assert f"Topic levels: site, device\nReadings from {DATE}T00:00:00Z to {DATE}T02:00:00Z\n" in listed.stdout

@@ -86,10 +86,18 @@ def check(api, docs=None, steps=tuple(STEPS)):
     latest = {one["_topic"]: {"topic": one["_topic"], "time": one["_time"], "value": one["temp"]}
               for one in sorted(docs, key=lambda one: (one["_time"], one["_id"]))
               if isinstance(one.get("temp"), int | float)}
-    assert api.get(f"{AT}/latest", field="temp") == [latest[topic] for topic in sorted(latest)]
+    found = [{key: one[key] for key in ("topic", "time", "value")} for one in api.get(f"{AT}/latest", field="temp")]
+    assert found == [latest[topic] for topic in sorted(latest)]
+
+
+def check_arrivals(api, docs=None):
+    docs = documents(api) if docs is None else docs
+    arrivals = {one["_topic"]: one["_id"] // 1000 for one in docs if isinstance(one.get("temp"), int | float)}
+    assert {one["topic"]: one["received_at"] for one in api.get(f"{AT}/latest", field="temp")} == arrivals
 
 
 def check_with_duckdb(api, folder):
+    check_arrivals(api)
     file = folder / "export.ndjson"
     file.write_text("".join(json.dumps(one) + "\n" for one in documents(api)))
     steps = {"1m": "1 minute", "15m": "15 minutes", "1h": "1 hour", "6h": "6 hours", "1d": "1 day", "1w": "1 week"}

@@ -9,6 +9,7 @@
 
 mod access;
 mod broker_state;
+pub(crate) mod corrections;
 pub(crate) mod queries;
 mod results;
 pub(crate) mod series;
@@ -21,6 +22,7 @@ use axum::Extension;
 use menzil_base::log;
 use menzil_core::Right;
 use menzil_documents::{Error, query};
+use menzil_ingest::series_size::SeriesSize;
 use menzil_model::CollectionName;
 
 use crate::http::objects::queue_snapshot::LiveRequest;
@@ -36,6 +38,8 @@ struct Collection {
     count: Option<u64>,
     /// The size of the documents as JSON; null if the sink is unavailable.
     bytes: Option<u64>,
+    /// The disk space of the series and their rollups; null if there are none or it is unknown.
+    series_bytes: Option<u64>,
     /// The paths that have an index.
     indexes: Vec<String>,
     /// Messages that are accepted and not yet in the sink.
@@ -185,6 +189,14 @@ fn list_readable(collections: &CollectionAccess) -> Result<Vec<Value>, ApiError>
     let mut by_name = BTreeMap::<CollectionName, Collection>::new();
     // Flaws are the counters of messages that could not be stored as their rule intends.
     let mut flaws = collections.ingest.flaws(&collections.request.shard);
+    if failure.is_none()
+        && let Ok(sink) = collections.sink()
+    {
+        let sizes = flaws
+            .iter()
+            .filter_map(|(name, flaws)| Some((name.clone(), flaws.series_size.clone()?)));
+        SeriesSize::refresh(sink, sizes.collect());
+    }
     for backlog in collections.ingest.backlogs(&collections.request.shard) {
         let flaws = flaws.remove(&backlog.collection).unwrap_or_default();
         // A collection that the sink does not list is empty. If the sink is down, its size is
@@ -193,6 +205,7 @@ fn list_readable(collections: &CollectionAccess) -> Result<Vec<Value>, ApiError>
         let collection = Collection {
             count: default_size,
             bytes: default_size,
+            series_bytes: flaws.series_size.as_ref().and_then(SeriesSize::bytes),
             backlog: backlog.messages,
             refused: backlog.refused,
             dropped: backlog.dropped,

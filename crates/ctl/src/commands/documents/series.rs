@@ -129,11 +129,20 @@ impl Series {
                 _ => self.print_table(&buckets, &zone),
             }
         }
+        warn_if_approximate(&results, &zone)?;
         if response.is_truncated {
-            print_warning(
-                "menzil: note: retention has deleted readings that this step needs; use a longer \
-                 --step or a later --from",
-            );
+            // No rollups are coarser than a day.
+            let advice = if ["d", "w", "mo", "y"]
+                .iter()
+                .any(|unit| response.step.ends_with(unit))
+            {
+                "a later --from"
+            } else {
+                "a longer --step or a later --from"
+            };
+            print_warning(&format!(
+                "menzil: note: retention has deleted readings that this step needs; use {advice}"
+            ));
         }
         if results.is_empty() {
             selection.warn_if_field_unknown(server, name);
@@ -208,12 +217,14 @@ impl Latest {
             let row = |result: &Json| {
                 let cells = Cells::from_document(result.get(), &[])?;
                 let time = parse_number(&cells, "time")?;
+                // Release 0.3.0 reports no arrival time.
+                let received_at = parse_number(&cells, "received_at").unwrap_or(time);
                 Ok(vec![
                     cells::cell_text(cells.get("topic").ok_or_else(unexpected_response)?)
                         .into_owned(),
                     chart::format_exact(parse_number(&cells, "value")?),
                     zone.format_iso(time),
-                    clock::format_age(now.saturating_sub(time)),
+                    clock::format_age(now.saturating_sub(received_at)),
                 ])
             };
             let rows = results.iter().map(row).collect::<Result<Vec<_>, Error>>()?;
@@ -322,6 +333,29 @@ impl Response {
     fn results(&self) -> Result<Vec<Json>, Error> {
         serde_json::from_str(&self.body).map_err(|_| unexpected_response())
     }
+}
+
+/// Names the last approximate bucket. All earlier ones are approximate too.
+fn warn_if_approximate(results: &[Json], zone: &DisplayZone) -> Result<(), Error> {
+    let mut last_time = None;
+    for result in results {
+        let cells = Cells::from_document(result.get(), &[])?;
+        if cells
+            .get("approximate")
+            .is_none_or(|flag| flag.get() != "true")
+        {
+            break;
+        }
+        last_time = Some(parse_number(&cells, "time")?);
+    }
+    if let Some(time) = last_time {
+        print_warning(&format!(
+            "menzil: note: the buckets up to {} are approximate, because retention has left only \
+             rollups that do not align with them",
+            zone.format_iso(time)
+        ));
+    }
+    Ok(())
 }
 
 fn parse_number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Error> {

@@ -74,16 +74,28 @@ pub(super) fn print_collections(collections: &Value, is_json: bool) {
         }
         return;
     }
+    let series_bytes = |collection: &Value| field(collection, "series_bytes").as_u64();
+    let has_series = array_items(collections)
+        .iter()
+        .any(|one| series_bytes(one).is_some());
+    let mut titles = TITLES.map(str::to_owned).to_vec();
+    titles.extend(has_series.then(|| "series_bytes".to_owned()));
     let row = |collection: &Value| {
         let cell = |title| match field(collection, title) {
             unknown if unknown.is_null() => "?".to_owned(),
             paths if paths.is_array() => join(array_items(paths).iter().map(value_text), ", "),
             other => value_text(other),
         };
-        TITLES.map(cell).to_vec()
+        let mut cells = TITLES.map(cell).to_vec();
+        if has_series {
+            cells.push(
+                series_bytes(collection).map_or_else(|| "-".to_owned(), |bytes| bytes.to_string()),
+            );
+        }
+        cells
     };
     let rows: Vec<_> = array_items(collections).iter().map(row).collect();
-    print_table(&TITLES.map(str::to_owned), &rows, "collection");
+    print_table(&titles, &rows, "collection");
     for collection in array_items(collections) {
         if let Some(error) = field(collection, "error").as_str() {
             print_line(&escape_for_terminal(&format!(

@@ -15,7 +15,7 @@ use super::session::{LOCK_TIMEOUT, Session};
 use super::{read, schema};
 use crate::Error;
 use crate::document::Row;
-use crate::sink::names::SERIES_STATE;
+use crate::sink::names::{CORRECTIONS, SERIES_STATE};
 use crate::sink::trim::{DOCUMENTS_MAX, TrimBatch};
 use crate::sink::{Cursor, Retention, errors, names};
 
@@ -166,6 +166,11 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
         client.table(name)
     );
     client.batch_execute(&drop).await?;
+    if schema::has_table(client, CORRECTIONS).await? {
+        let schema = &client.schema;
+        let delete = format!("DELETE FROM {schema}.{CORRECTIONS} WHERE collection = '{name}'");
+        client.batch_execute(&delete).await?;
+    }
     drop_series_tables(client, name).await
 }
 
@@ -173,11 +178,11 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
 async fn drop_series_tables(client: &Session, name: &CollectionName) -> Result<(), Error> {
     if schema::has_table(client, SERIES_STATE).await? {
         let schema = &client.schema;
-        let tables = names::series_tables(name).map(|table| format!("{schema}.\"{table}\""));
+        let tables = names::all_series_tables(name).map(|table| format!("{schema}.\"{table}\""));
         let drop = format!(
             "DELETE FROM {schema}.{SERIES_STATE} WHERE collection = '{name}';
                  DROP TABLE IF EXISTS {} CASCADE",
-            tables.join(", ")
+            tables.collect::<Vec<_>>().join(", ")
         );
         client.batch_execute(&drop).await?;
     }
@@ -215,7 +220,7 @@ fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
 }
 
 /// The size that a document had when it was appended. PostgreSQL prints it with added spaces.
-fn compact_json_bytes(json: &str) -> u64 {
+pub(crate) fn compact_json_bytes(json: &str) -> u64 {
     let mut bytes = 0;
     let mut in_string = false;
     let mut is_escaped = false;

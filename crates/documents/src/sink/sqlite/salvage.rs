@@ -17,7 +17,7 @@ use rusqlite::{Connection, params, params_from_iter};
 use super::file::{self, Writer};
 use super::{checksums, copies, export, write};
 use crate::Error;
-use crate::sink::names::SERIES_STATE;
+use crate::sink::names::{CORRECTIONS, SERIES_STATE};
 use crate::sink::{Cursor, SERIES_SCHEMA_VERSION, errors, names};
 
 /// A transaction copies at most this many documents.
@@ -38,6 +38,7 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
             report.push(copy_collection(&damaged, &mut writer, &name)?);
             report.extend(writer.transaction(|new| copy_series(&damaged, new, &name))?);
         }
+        writer.transaction(|new| copy_corrections(&damaged, new))?;
     }
     writer.truncate_wal()?;
     drop(writer);
@@ -59,6 +60,16 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
     };
     report.push(format!("the damaged file is kept as {}", damaged.display()));
     Ok(report)
+}
+
+/// Copies the last correction of each collection, as far as they can be read.
+fn copy_corrections(damaged: &Connection, new: &Connection) -> Result<(), Error> {
+    let definition = "SELECT sql FROM sqlite_schema WHERE name = ?1";
+    for sql in read_texts(damaged, definition, [CORRECTIONS]) {
+        new.execute_batch(&sql)?;
+        copy_rows(damaged, new, CORRECTIONS, "")?;
+    }
+    Ok(())
 }
 
 fn collection_names(damaged: &Connection) -> Vec<CollectionName> {
@@ -175,7 +186,14 @@ fn copy_series(
     }
     new.execute_batch(&format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}"))?;
 
-    let is_complete = copy_series_rows(damaged, new, &tables)?;
+    let mut is_complete = copy_series_rows(damaged, new, &tables)?;
+    for table in names::optional_series_tables(name) {
+        let definitions = read_texts(damaged, select_definition, [&table]);
+        for sql in &definitions {
+            new.execute_batch(sql)?;
+        }
+        is_complete &= definitions.is_empty() || copy_rows(damaged, new, &table, "")?;
+    }
     if is_complete {
         return Ok(Some(format!("collection {name}: its series were kept")));
     }

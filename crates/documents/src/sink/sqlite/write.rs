@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 use super::checksums;
 use crate::Error;
 use crate::document::Row;
-use crate::sink::names::SERIES_STATE;
+use crate::sink::names::{CORRECTIONS, SERIES_STATE};
 use crate::sink::trim::TrimBatch;
 use crate::sink::{Cursor, Retention, State, errors, names};
 
@@ -137,10 +137,14 @@ pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<
             [name.as_str()],
         )?;
         db.execute_batch(&format!("DROP TABLE IF EXISTS {}", names::table(name)))?;
+        if has_table(db, CORRECTIONS)? {
+            let delete = format!("DELETE FROM {CORRECTIONS} WHERE collection = ?1");
+            db.execute(&delete, [name.as_str()])?;
+        }
         if has_table(db, SERIES_STATE)? {
             let delete = format!("DELETE FROM {SERIES_STATE} WHERE collection = ?1");
             db.execute(&delete, [name.as_str()])?;
-            for table in names::series_tables(name) {
+            for table in names::all_series_tables(name) {
                 db.execute_batch(&format!("DROP TABLE IF EXISTS \"{table}\""))?;
             }
         }

@@ -5,6 +5,8 @@
 //! readings of one period, whose length is the step. Device time is the time that the publisher
 //! gave for a reading.
 
+pub(crate) mod excursions;
+
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -42,7 +44,7 @@ const BUCKETS_DEFAULT: u64 = 500;
     params(
         ("field" = String, Query, description = "The dotted path of a numeric field."),
         ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
-        ("from" = Option<String>, Query, description = "ISO 8601, milliseconds since 1970, or such as `now-24h`. By default, the first reading."),
+        ("from" = Option<String>, Query, description = "ISO 8601, milliseconds since 1970, or such as `now-24h`. By default, the first reading of the selected series."),
         ("to" = Option<String>, Query, description = "The same, and not included."),
         ("step" = Option<String>, Query, description = "Such as `30s`, `15m`, `1h`, `1d`, `1w` or `1mo`."),
         ("buckets" = Option<u64>, Query, description = "Without `step`, one is chosen that gives at most this many periods. Default 500."),
@@ -116,7 +118,7 @@ fn write_buckets(
     params(
         ("field" = String, Query, description = "The dotted path of a numeric field."),
         ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
-        ("silent" = Option<String>, Query, description = "Only the topics whose latest reading is at least this old, such as `10m`."),
+        ("silent" = Option<String>, Query, description = "Only the topics from which no reading has arrived for this long, such as `10m`."),
     ),
     responses((status = 200, body = Vec<schemas::SeriesValue>))))]
 pub(crate) async fn latest(request: SeriesRequest) -> Reply {
@@ -132,7 +134,7 @@ pub(crate) async fn latest(request: SeriesRequest) -> Reply {
             let mut readings = selected
                 .latest
                 .iter()
-                .filter(|reading| reading.time <= time_max);
+                .filter(|reading| reading.received_at <= time_max);
             // If the writer stops early, it reports the reason when it is finished.
             let _stopped = readings.try_for_each(|reading| writer.push(&reading.to_json()));
             Ok(())
@@ -142,6 +144,10 @@ pub(crate) async fn latest(request: SeriesRequest) -> Reply {
 
 /// Returns the fields that have series, the names of the topics' levels, and the times of the data.
 #[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}/fields", tag = "documents",
+    params(
+        ("field" = Option<String>, Query, description = "Only this field."),
+        ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
+    ),
     responses((status = 200, body = schemas::SeriesFields))))]
 pub(crate) async fn fields(request: SeriesRequest) -> Reply {
     request
@@ -153,7 +159,10 @@ pub(crate) async fn fields(request: SeriesRequest) -> Reply {
             let fields = counts
                 .iter()
                 .map(|(name, topics)| json!({"name": name, "topics": topics}));
-            let (first, last) = selected.state.time_range().unzip();
+            let (first, last) = selected
+                .series
+                .time_range(&selected.state, &selected.latest, selected.deadline)?
+                .unzip();
             let body = json!({
                 "fields": fields.collect::<Vec<_>>(),
                 "levels": selected.rules.level_names(),
@@ -164,6 +173,35 @@ pub(crate) async fn fields(request: SeriesRequest) -> Reply {
             Ok(())
         })
         .await
+}
+
+/// A gauge that has one value for each series.
+struct Metric {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&LatestReading) -> String,
+}
+
+const METRICS: [Metric; 3] = [
+    Metric {
+        name: "menzil_series_value",
+        help: "The reading with the latest device time.",
+        value: |reading| reading.value.to_string(),
+    },
+    Metric {
+        name: "menzil_series_timestamp_seconds",
+        help: "The device time of that reading, in seconds since 1970.",
+        value: |reading| format_seconds(reading.time),
+    },
+    Metric {
+        name: "menzil_series_received_timestamp_seconds",
+        help: "When the series last received any reading, in seconds since 1970.",
+        value: |reading| format_seconds(reading.received_at),
+    },
+];
+
+fn format_seconds(time_ms: i64) -> String {
+    format!("{}.{:03}", time_ms / 1000, time_ms % 1000)
 }
 
 /// Returns the latest values in Prometheus's format, with the named levels of topics as labels.
@@ -178,7 +216,7 @@ pub(crate) async fn metrics(request: SeriesRequest) -> Reply {
         .with("collection", request.name.as_str());
     let mut response = request
         .respond(Format::Lines, move |selected, writer, _| {
-            let mut write_family = |name: &str, help: &str, value: fn(&LatestReading) -> String| {
+            let write_family = |Metric { name, help, value }: &Metric| {
                 writer.push(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
                 selected.latest.iter().try_for_each(|reading| {
                     let mut labels = common_labels
@@ -191,15 +229,7 @@ pub(crate) async fn metrics(request: SeriesRequest) -> Reply {
                     writer.push(&format!("{name}{{{labels}}} {}", value(reading)))
                 })
             };
-            let help = "The reading with the latest device time.";
-            let value = |reading: &LatestReading| reading.value.to_string();
-            if write_family("menzil_series_value", help, value).is_continue() {
-                let help = "The device time of that reading, in seconds since 1970.";
-                let seconds = |reading: &LatestReading| {
-                    format!("{}.{:03}", reading.time / 1000, reading.time % 1000)
-                };
-                let _stopped = write_family("menzil_series_timestamp_seconds", help, seconds);
-            }
+            let _stopped = METRICS.iter().try_for_each(write_family);
             Ok(())
         })
         .await?;
@@ -364,6 +394,25 @@ impl SeriesRequest {
         Ok(response)
     }
 
+    /// Replaces an error with its cause if the series wait for disk space.
+    fn explain_pause(&self, error: ApiError) -> ApiError {
+        let flaws = self
+            .collections
+            .ingest
+            .flaws(&self.collections.request.shard);
+        if !flaws
+            .get(&self.name)
+            .is_some_and(|flaws| flaws.are_series_paused)
+        {
+            return error;
+        }
+        ApiError::unavailable(format!(
+            "the series of collection {} are paused, because their rollups would fill the disk: \
+             add disk space, or lower the retention of the rollups",
+            self.name
+        ))
+    }
+
     /// Waits until the stored readings have been aggregated, at most until `catch_up_deadline`, and
     /// selects the series that match the options `field` and `topic`.
     fn select_series<'a>(
@@ -379,8 +428,9 @@ impl SeriesRequest {
                 "series begin once all nodes of the cluster are upgraded and running",
             ));
         }
-        let state =
-            series.wait_until_aggregated(rules.has_series(), catch_up_deadline.min(deadline))?;
+        let state = series
+            .wait_until_aggregated(rules.has_series(), catch_up_deadline.min(deadline))
+            .map_err(|error| self.explain_pause(error.into()))?;
         let mut latest = series.latest(self.query.text("field"), deadline)?;
         if let Some(filter) = self.query.text("topic") {
             let filter = restore_plus_wildcards(filter);
@@ -416,7 +466,7 @@ fn restore_plus_wildcards(filter: &str) -> String {
 }
 
 /// Parses the time in the query parameter `key`.
-fn parse_time(key: &str, text: &str, options: &TimeOptions) -> Result<i64, ApiError> {
+pub(super) fn parse_time(key: &str, text: &str, options: &TimeOptions) -> Result<i64, ApiError> {
     // An invalid length of time has its own error message.
     if let Some(age) = text.strip_prefix("now-") {
         return Ok(options.now_ms - series::parse_duration(key, age.trim_start_matches('-'))?);

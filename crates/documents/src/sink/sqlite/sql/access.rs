@@ -54,7 +54,7 @@ impl Access {
             let table = collection.name.as_str().to_ascii_lowercase();
             if may_read(&collection.name) {
                 readable.insert(table);
-                let series = names::series_tables(&collection.name);
+                let series = names::all_series_tables(&collection.name);
                 readable.extend(series.map(|table| table.to_ascii_lowercase()));
             } else {
                 // A collection can have the name of a table function, and then hides it.

@@ -1,0 +1,80 @@
+//! Keeps the rollups in a SQLite file from using up the disk.
+//!
+//! A rollup can be many times larger than its readings. Each transaction therefore counts only what
+//! fits into the *spare* space, which is the free space above `disk_free_limit` and a margin.
+//! Without spare space, a backfill uses only what the collection's retention frees. It must not stop
+//! altogether, because retention deletes only documents that have been counted.
+
+use menzil_documents::Error;
+
+use crate::writer::Target;
+
+/// The most space that one update takes, at three resolutions and with the write-ahead log.
+const UPDATE_BYTES: u64 = 1024;
+
+/// The updates that a transaction may always make.
+const UPDATES_MIN: usize = 2000;
+
+/// The same for each new document. Ordinary readings are then counted for as long as the disk alarm
+/// admits their messages.
+const DOCUMENT_UPDATES_MIN: usize = 8;
+
+/// The margin consists of this and one segment of the journal.
+const MARGIN_BYTES: u64 = 8 << 20;
+
+/// How far a backfill without spare space may get ahead of retention.
+const GROWTH_BYTES_MAX: i64 = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct DiskBudget {
+    /// What a backfill has added since the spare space ran out, less what retention has deleted.
+    /// It is `None` while there is spare space.
+    growth_bytes: Option<i64>,
+}
+
+impl DiskBudget {
+    /// Returns the limit on the updates of a transaction that stores new documents.
+    pub(super) fn for_append(target: &Target<'_>, documents: usize) -> usize {
+        fitting_updates(target).max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
+    }
+
+    /// Returns the limit on the updates of a backfill's next transaction, or `None` if it must wait.
+    pub(super) fn for_backfill(&mut self, target: &Target<'_>) -> Option<usize> {
+        let updates = fitting_updates(target);
+        if updates >= UPDATES_MIN {
+            self.growth_bytes = None;
+            return Some(updates);
+        }
+        (*self.growth_bytes.get_or_insert(0) < GROWTH_BYTES_MAX).then_some(UPDATES_MIN)
+    }
+
+    /// Runs a backfill or a deletion, and accounts for the space that it takes or frees.
+    pub(super) fn track<T>(
+        &mut self,
+        target: &Target<'_>,
+        change: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let Some(growth_bytes) = &mut self.growth_bytes else {
+            return change();
+        };
+        let series = target.series()?;
+        let before = series.used_file_bytes()?;
+        let result = change()?;
+        *growth_bytes += series.used_file_bytes()? - before;
+        Ok(result)
+    }
+}
+
+/// Returns how many updates fit into the spare space. The disk of PostgreSQL is not known.
+fn fitting_updates(target: &Target<'_>) -> usize {
+    let node = &target.ingest.node;
+    if target.ingest.store.is_sqlite()
+        && let Some(free_bytes) = node.journal.free_bytes()
+    {
+        let spare_bytes = free_bytes
+            .saturating_sub(node.alarms.usage().disk_free_limit)
+            .saturating_sub(node.settings.segment_bytes.0 + MARGIN_BYTES);
+        return usize::try_from(spare_bytes / UPDATE_BYTES).unwrap_or(usize::MAX);
+    }
+    usize::MAX
+}

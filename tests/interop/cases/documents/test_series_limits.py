@@ -1,0 +1,107 @@
+"""The budgets of series, and what wrong clocks and repeated readings do to them."""
+
+import contextlib
+import datetime
+import shutil
+
+from mqtt_node import Node, node  # noqa: F401
+from support.collection_files import checkpoint, restore
+from support.doctor_repairs import clears
+from support.ingest import postgres, postgres_server, sink  # noqa: F401
+from support.series import AT, DAY, HOUR, START, check_arrivals, documents, send
+from test_backup import following
+from test_full_disk import small_disk  # noqa: F401
+from test_series import findings, listed, one_each, set_rule, start
+
+
+def counts(own, step):
+    return [(one["topic"], one["count"]) for one in own.api().get(AT, field="temp", step=step, by="topic")]
+
+
+@clears("series_paused")
+def test_counting_pauses_above_the_disk_limit(small_disk, until):
+    limit = 8 << 20
+    settings = [f"disk_free_limit={limit}", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        set_rule(own, series=None)
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in reversed(range(400)))))
+        until(lambda: listed(own)["count"] == 400, limit=60)
+        set_rule(own, max_documents=10)
+        until(lambda: "series_paused" in findings(own), limit=60)
+        assert shutil.disk_usage(small_disk).free > limit
+        until(lambda: "would fill the disk" in own.api().request("GET", AT, field="f1").json["reason"], limit=60)
+        until(lambda: (listed(own)["series_bytes"] or 0) > 1 << 20, limit=60)
+
+        ages = {f"{name}_max_age_seconds": 10 * 86_400 for name in ("quarter_hour", "hour", "day")}
+        set_rule(own, max_documents=10, **ages)
+        until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
+        until(lambda: own.api().request("GET", AT, field="f1").status == 200, limit=60)
+        assert [one["count"] for one in own.api().get(AT, field="f1", step="1d")][-5:] == [1] * 5
+
+
+def test_one_device_gets_only_its_share(node, sink, until):
+    own = start(node, sink, series_max=400, device_field="id")
+    for batch in range(3):
+        send(own, one_each({"ts": START, "id": "noisy"} | {f"f{batch}_{n}": n for n in range(150)}))
+    send(own, one_each({"ts": START, "id": "new", "temp": 2}))
+    assert counts(own, "1d") == counts(own, "1m") == [("site/a/x/new", 1)]
+    assert len(own.api().get(f"{AT}/fields", topic="site/a/x/noisy")["fields"]) == 200
+    assert until(lambda: listed(own)["series_bytes"], limit=60) > 0
+
+
+def test_a_wrong_clock_affects_only_the_times_of_its_device(node, sink):
+    own, early = start(node, sink), START - 7000 * DAY
+    send(own, one_each({"ts": START + 5 * HOUR, "temp": 4}, topic="site/a/good"))
+    for when in START + DAY, early:
+        send(own, one_each({"ts": when, "temp": 15}))
+        check_arrivals(own.api())
+    good = {"field": "temp", "topic": "site/a/good"}
+    assert [one["time"] for one in own.api().get(AT, step="1s", **good)] == [START + 5 * HOUR]
+    times = own.api().get(f"{AT}/fields", **good)
+    assert times["first_time"] == times["last_time"] == START + 5 * HOUR
+    assert own.api().get(f"{AT}/fields")["first_time"] == early
+    assert own.api().get(AT, field="temp", step="1h", topic="none") == []
+
+
+def test_coarser_rollups_replace_deleted_ones(node):
+    own = start(node, {}, quarter_hour_max_age_seconds=40 * 86_400, hour_max_age_seconds=200 * 86_400)
+    times = [START - n * 6 * HOUR for n in range(1460)]
+    send(own, one_each(*({"ts": when, "temp": 1} for when in times)))
+    answer = own.api().request("GET", AT, field="temp", step="1mo", timezone="Asia/Kolkata")
+    zone = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
+    months = [f"{datetime.datetime.fromtimestamp(when / 1000, zone):%Y-%m}" for when in times]
+    assert [one["count"] for one in answer.json] == [months.count(month) for month in sorted(set(months))]
+    assert answer.json[0]["approximate"] and "approximate" not in answer.json[-1]
+    assert answer.headers["Menzil-Truncated"] is None
+    assert not any("approximate" in one for one in own.api().get(AT, field="temp", step="1mo"))
+
+
+def test_repeats_are_stored_and_not_counted(node, sink):
+    own = start(node, sink, drop_repeats=True, split=True)
+    backlog = [{"ts": START + n, "temp": 4, "a": 0} for n in range(3)]
+    send(own, one_each(backlog, backlog[0], backlog[0] | {"temp": 5}))
+    documents(own.api())
+    own.crash()
+    send(own, one_each(backlog) + one_each(backlog[0], topic="site/a/y"))
+    assert [int(one.get("_repeat", 0)) for one in documents(own.api())] == [0, 0, 0, 1, 0, 1, 1, 1, 0]
+    assert counts(own, "1d") == counts(own, "1m") == [("site/a/x", 4), ("site/a/y", 1)]
+    send(own, one_each([{"untimed": 1}] * 2, {"untimed": 2, "_repeat": True}))
+    assert sum(one["count"] for one in own.api().get(AT, field="untimed", step="1d")) == 3
+
+
+def test_a_restore_finds_the_same_repeats(node, tmp_path):
+    own = start(node, {}, drop_repeats=True)
+    first, late = {"ts": START + HOUR, "temp": 1}, {"ts": START, "temp": 2}
+    send(own, one_each(first, first))
+    documents(own.api())
+    checkpoint(own)
+    with following(own, tmp_path / "backup") as follower:
+        send(own, one_each(first, late, late))
+        original = documents(own.api()), own.api().get(f"{AT}/latest", field="temp")
+        own.stop()
+        assert follower.wait(60) == 0
+    restore(own, tmp_path / "backup", "restored")
+    assert (documents(own.api()), own.api().get(f"{AT}/latest", field="temp")) == original
+    assert counts(own, "1d") == [("site/a/x", 2)]
