@@ -7,6 +7,7 @@
 //! In these modules, a *host* is a virtual host, and its *shard* holds its state.
 
 mod alarms;
+mod alert_fields;
 mod backup;
 mod backup_history;
 mod blocks;
@@ -34,7 +35,7 @@ mod transient_loss;
 mod trend;
 mod trial;
 mod unroutable;
-mod words;
+pub(crate) mod words;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +57,7 @@ pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{ConsumerActivity, ConsumerState};
 #[cfg(test)]
 pub(crate) use report::Diagnosis;
-pub(crate) use report::Report;
+pub(crate) use report::{DESCRIBED_MAX, Report};
 
 /// The time between examinations, which the thresholds assume.
 pub(crate) const SAMPLE_SECONDS: u64 = 5;
@@ -71,6 +72,8 @@ pub(crate) struct Doctor {
     /// The recent progress of each consumer. It has its own lock, so that listing consumers does
     /// not wait for an examination.
     consumers: RwLock<Map<ShardId, consumers::ProgressTrackers>>,
+    /// The finding about `alert_url`, while requests to it fail.
+    delivery_finding: Mutex<Option<finding::Finding>>,
 }
 
 #[derive(Default)]
@@ -128,6 +131,14 @@ impl Doctor {
         let mut reports = self.report.subscribe();
         let _ = timeout(FIRST_REPORT_TIMEOUT, reports.wait_for(Option::is_some)).await;
         self.report.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<Report>>> {
+        self.report.subscribe()
+    }
+
+    pub(crate) fn set_delivery_finding(&self, finding: Option<finding::Finding>) {
+        *self.delivery_finding.lock() = finding;
     }
 
     /// What a consumer is doing, from its samples and its current counters.
@@ -215,6 +226,9 @@ impl Examination<'_> {
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         trial::examine(&mut report);
+        if let Some(finding) = self.doctor.delivery_finding.lock().clone() {
+            report.add(report::Audience::MonitoringUsers, finding);
+        }
         backup.examine(node, now, &mut report);
         *self.doctor.consumers.write() = consumers;
         self.doctor.report.send_replace(Some(Arc::new(report)));
@@ -225,6 +239,7 @@ impl Examination<'_> {
 fn run_stateless_checks(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     collections::examine(host, ingest, report);
     readings::examine(host, ingest, report);
+    alert_fields::examine(host, ingest, report);
     links::examine_upstream_references(host, report);
     blocks::examine(host, report);
     bridges::examine(host, report);

@@ -4,6 +4,7 @@
 #![expect(missing_docs, reason = "internal crate")]
 
 mod ages;
+pub mod alerts;
 pub mod backup;
 mod backup_status;
 mod cluster_status;

@@ -1,5 +1,5 @@
-//! An HTTP client for authentication backends, OpenTelemetry collectors and the download of a
-//! definitions file.
+//! An HTTP client for authentication backends, OpenTelemetry collectors, alerts, shovels and the
+//! download of a definitions file.
 //!
 //! The client limits the size of a response. Its callers limit time and concurrency, for which
 //! authentication backends use a [`RequestLimiter`].
@@ -19,11 +19,13 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
 use hyper::http::uri::Authority;
+use hyper::rt::{Read, Write};
 use hyper::{HeaderMap, Method, Request, Response, Uri, http};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
 use tokio::time::timeout;
+use tower_service::Service as _;
 
 use self::connector::Connector;
 pub use self::limiter::RequestLimiter;
@@ -105,8 +107,25 @@ impl HttpClient {
 
     /// Posts a JSON document, and returns the body of a successful response.
     pub async fn post_json(&self, url: &Uri, json: String) -> Result<Bytes, RequestError> {
+        body_of_success(self.send_json(url, json).await?)
+    }
+
+    /// Posts a JSON document, and returns the response whatever its status.
+    pub async fn send_json(
+        &self,
+        url: &Uri,
+        json: String,
+    ) -> Result<Response<Bytes>, RequestError> {
         let request = post_request(url, "application/json", json)?;
-        body_of_success(self.send(request).await?)
+        self.send(request).await
+    }
+
+    /// Opens a connection to the origin of a URL, on which the caller sends its own requests.
+    pub async fn connect(
+        &self,
+        url: &Uri,
+    ) -> Result<impl Read + Write + Send + Unpin + use<>, RequestError> {
+        self.connector.clone().call(url.clone()).await
     }
 
     /// Posts a form, and returns the response whatever its status.

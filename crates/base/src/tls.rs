@@ -26,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 
 pub use bridge::BridgeTls;
 pub use certificate::Certificate;
-pub use client::ClientOptions;
+pub use client::{ClientOptions, alert_config};
 #[cfg(feature = "otlp")]
 pub(crate) use client::collector_config;
 pub use details::TlsDetails;

@@ -1,8 +1,9 @@
-//! `menzil stats`, `doctor`, `policy`, `delays`, `definitions` and `documents`.
+//! `menzil stats`, `doctor`, `alerts`, `policy`, `delays`, `definitions` and `documents`.
 //!
 //! These commands take the connection flags of `menzil ctl`, and share code with its subcommands.
 //! Unlike `menzil ctl`, they do not imitate rabbitmqctl's output, and they exit with 1 on failure.
 
+mod alerts;
 pub(crate) mod definitions;
 mod delays;
 mod doctor;
@@ -27,6 +28,10 @@ pub enum Command {
     ///
     /// The exit code is 1 if a finding is serious, or if the server is unreachable.
     Doctor(doctor::Arguments),
+    /// List and silence alerts, or send a test
+    ///
+    /// Without a command, this lists the alerts that are firing, and the silences.
+    Alerts(alerts::Arguments),
     /// Set, clear and list policies
     Policy(Remote<policy::Action>),
     /// List and cancel delayed messages
@@ -53,6 +58,7 @@ impl Command {
         match self {
             Self::Stats(arguments) => arguments.run(),
             Self::Doctor(arguments) => arguments.run(),
+            Self::Alerts(arguments) => arguments.run(),
             Self::Policy(command) => command.run(policy::Action::run),
             Self::Delays(command) => command.run(delays::Action::run),
             Self::Definitions(command) => command.run(definitions::Action::run),

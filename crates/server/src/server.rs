@@ -219,6 +219,7 @@ impl Server {
                 start_backup(&admin, &ingest, archive)?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
+            tasks.push(tokio::spawn(admin.clone().deliver_alerts()));
 
             let api = http::router(&admin);
             let path = control_socket.as_ref().map(http::Socket::path);
@@ -268,6 +269,7 @@ fn prepare_start(
     let mut definitions = at_start::read(settings, &startup.users)?;
     // This is checked early, so that a wrong `ingest_url` leaves no data directory.
     menzil_ingest::store_of(settings)?;
+    menzil_admin::alerts::check_settings(settings)?;
     let static_links = menzil_links::static_links(settings)?;
 
     raise_file_limit(settings.connections_max);

@@ -62,6 +62,7 @@ pub(crate) fn restrict(settings: &mut Settings) -> Vec<&'static str> {
             "definitions",
             downloads_definitions && clear(&mut settings.definitions),
         ),
+        ("alert_url", clear(&mut settings.alert_url)),
         ("log_syslog", clear(&mut settings.log_syslog)),
         ("log_otlp_url", clear(&mut settings.log_otlp_url)),
         ("trace_otlp_url", clear(&mut settings.trace_otlp_url)),

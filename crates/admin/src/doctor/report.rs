@@ -12,8 +12,10 @@ use serde::Serialize;
 use super::finding::{Finding, Kind};
 use super::words::format_count;
 
-/// The maximum number of findings of one kind, both for each audience and in a response.
+/// The maximum number of findings of one kind in a response.
 pub(super) const PER_KIND_MAX: usize = 10;
+/// The maximum number of findings of one kind that are built for each audience.
+pub(crate) const DESCRIBED_MAX: usize = 100;
 
 /// The problems that the node has found.
 #[derive(Debug, Serialize)]
@@ -29,6 +31,14 @@ pub(crate) struct Diagnosis {
 #[derive(Default)]
 pub(crate) struct Report {
     groups: BTreeMap<(Kind, Audience), Group>,
+    /// The problems that have not yet lasted long enough to be findings.
+    unconfirmed: Vec<Unconfirmed>,
+}
+
+pub(crate) struct Unconfirmed {
+    pub(crate) kind: Kind,
+    pub(crate) vhost: Name,
+    pub(crate) object: Name,
 }
 
 /// Who may see a finding.
@@ -49,7 +59,7 @@ struct Group {
 }
 
 impl Report {
-    /// Adds the finding that `describe` builds. Once [`PER_KIND_MAX`] is reached, further findings
+    /// Adds the finding that `describe` builds. Once [`DESCRIBED_MAX`] is reached, further findings
     /// are counted but not built, so callers add the worst findings first. `describe` returns
     /// `None` if the object is gone or turns out to be healthy.
     pub(super) fn add_lazily(
@@ -59,7 +69,7 @@ impl Report {
         describe: impl FnOnce() -> Option<Finding>,
     ) {
         match self.groups.get_mut(&(kind, audience.clone())) {
-            Some(group) if group.findings.len() >= PER_KIND_MAX => group.omitted += 1,
+            Some(group) if group.findings.len() >= DESCRIBED_MAX => group.omitted += 1,
             _ => {
                 if let Some(finding) = describe() {
                     self.add(audience, finding);
@@ -73,11 +83,36 @@ impl Report {
             finding.vhost = Some(text_of(name.as_bytes()));
         }
         let group = self.groups.entry((finding.kind, audience)).or_default();
-        if group.findings.len() < PER_KIND_MAX {
+        if group.findings.len() < DESCRIBED_MAX {
             group.findings.push(finding);
         } else {
             group.omitted += 1;
         }
+    }
+
+    /// Records a problem that has not yet lasted long enough to be a finding. If it was one before
+    /// a restart or a change of leader, its alert does not end.
+    pub(super) fn add_unconfirmed(&mut self, kind: Kind, audience: Audience, object: &Name) {
+        if let Audience::VirtualHost(vhost) = audience {
+            let object = object.clone();
+            self.unconfirmed.push(Unconfirmed {
+                kind,
+                vhost,
+                object,
+            });
+        }
+    }
+
+    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = &Unconfirmed> {
+        self.unconfirmed.iter()
+    }
+
+    /// The findings of each kind and virtual host, with the number of those that were not built.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = (&[Finding], u64)> {
+        self.groups
+            .iter()
+            .filter(|((_, audience), _)| *audience != Audience::OtherUsers)
+            .map(|(_, group)| (group.findings.as_slice(), group.omitted))
     }
 
     /// The findings for a user who sees the virtual hosts that `can_see_vhost` accepts.

@@ -3,7 +3,7 @@
 use menzil_model::{Name, text_of};
 
 /// Formats a number with thousands separators, as in `12,345`.
-pub(super) fn format_number(value: u64) -> String {
+pub(crate) fn format_number(value: u64) -> String {
     match value {
         0..1000 => value.to_string(),
         _ => format!("{},{:03}", format_number(value / 1000), value % 1000),
@@ -11,13 +11,13 @@ pub(super) fn format_number(value: u64) -> String {
 }
 
 /// Formats a number with its noun, as in `1 message` or `2,000 messages`.
-pub(super) fn format_count(value: u64, noun: &str) -> String {
+pub(crate) fn format_count(value: u64, noun: &str) -> String {
     let plural = if value == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", format_number(value))
 }
 
 /// Formats a duration in one unit, as in `45 s`, `14 min`, `3 h` or `5 days`.
-pub(super) fn format_duration(seconds: u64) -> String {
+pub(crate) fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{} s", seconds.max(1)),
         120..7200 => format!("{} min", seconds / 60),
@@ -36,7 +36,7 @@ pub(super) fn format_size(bytes: u64) -> String {
 
 /// Puts a name in single quotes, and escapes control and text direction characters. Backticks are
 /// escaped too, because findings use them to mark commands that the user can copy.
-pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
+pub(crate) fn quoted(name: impl AsRef<[u8]>) -> String {
     format!("'{}'", text_of(name.as_ref()).escape_debug())
         .replace("\\\"", "\"")
         .replace('`', "\\u{60}")

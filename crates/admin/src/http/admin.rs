@@ -7,6 +7,7 @@ use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
 
+use crate::alerts::Alerts;
 use crate::backup::Backups;
 use crate::cluster_status::PeerReports;
 use crate::doctor::Doctor;
@@ -26,6 +27,7 @@ pub struct Admin {
     pub(super) history: Arc<History>,
     /// The periodic self-diagnosis, whose results are called findings.
     pub(super) doctor: Arc<Doctor>,
+    pub(super) alerts: Arc<Alerts>,
     /// The status reports of the other nodes of the cluster.
     pub(super) peer_reports: Arc<PeerReports>,
     pub(super) sessions: Arc<Sessions>,
@@ -48,6 +50,7 @@ impl Admin {
             backups: Arc::new(Backups::new()),
             history: Arc::default(),
             doctor: Arc::default(),
+            alerts: Arc::default(),
             peer_reports: Arc::default(),
             sessions: Arc::default(),
             forwarded_identities: Arc::default(),
@@ -71,6 +74,11 @@ impl Admin {
             self.peer_reports,
         )
         .await;
+    }
+
+    /// Tracks and delivers alerts until the server stops.
+    pub async fn deliver_alerts(self) {
+        self.alerts.run(self.node, self.ingest, self.doctor).await;
     }
 
     /// Registers the services with which other nodes request this node's status.

@@ -1,5 +1,6 @@
 //! Health checks, statistics, metrics and troubleshooting.
 
+pub(crate) mod alerts;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod explain;

@@ -342,6 +342,8 @@ declare_settings! {
     mqtt_retained_max: u64 = 10_000_000, Rule::Number(0, 1 << 32);
     /// Seconds between updates of the `$SYS/` topics; 0 disables them.
     mqtt_sys_interval_seconds: u64 = 10, Rule::Number(0, 86_400);
+    /// Whether MQTT clients' arrivals and departures are published under `$SYS/brokers/`.
+    mqtt_presence: bool = false, Rule::Boolean;
     /// Maximum total size of retained messages.
     mqtt_retained_bytes_max: Size = Size::mib(4096), Rule::Bytes(0, 1024 * GIB);
     /// Whether errors sent to MQTT 5.0 clients include a Reason String.
@@ -635,6 +637,12 @@ declare_settings! {
     log_otlp_ca: PathBuf = PathBuf::new(), Rule::Text;
     /// URL of an OpenTelemetry collector for traced messages; needs the `otlp` feature.
     trace_otlp_url: String = String::new(), Rule::Text;
+    /// URL that gets a JSON POST when an alert starts or ends.
+    alert_url: String = String::new(), Rule::Passphrase, Redacted;
+    /// PEM file of CAs for verifying `alert_url`. If empty, the system's CAs are used.
+    alert_ca: PathBuf = PathBuf::new(), Rule::Text;
+    /// Seconds without a request after which `alert_url` gets a heartbeat; 0 sends none.
+    alert_heartbeat_seconds: u32 = 0, Rule::Number(0, 604_800);
 
     // Tables, which TOML puts last, and the options of links
 
@@ -660,6 +668,9 @@ declare_settings! {
     mqtt_bridges: Vec<toml::Table> = Vec::new(), Rule::Rules("mqtt_bridges");
     /// The default of `src-predeclared` and `dest-predeclared` in all shovels.
     shovel_predeclared: bool = false, Rule::Boolean;
+    /// The HTTP servers, such as `https://hooks.example.org`, to which the shovels of users other
+    /// than administrators may send messages.
+    shovel_http_origins: Vec<String> = Vec::new(), Rule::Names;
     /// Directories whose certificates and keys the links of users other than administrators may
     /// use.
     link_file_directories: Vec<PathBuf> = Vec::new(), Rule::Names;

@@ -63,6 +63,17 @@ impl ClientOptions<'_> {
     }
 }
 
+/// Builds the configuration for `alert_url`. It trusts `alert_ca`, or else the system's CAs.
+pub fn alert_config(settings: &Settings) -> Result<ClientConfig, String> {
+    let file = PemFile::read_file_or_directory("alert_ca", &settings.alert_ca)?;
+    config_trusting(match &file {
+        Some(file) => TrustedCas::OnlyFile(file),
+        None => TrustedCas::System {
+            additional_file: None,
+        },
+    })
+}
+
 /// Builds the configuration for an OpenTelemetry collector. It trusts `log_otlp_ca`, or else both
 /// `auth_ca` and the system's CAs.
 #[cfg(feature = "otlp")]

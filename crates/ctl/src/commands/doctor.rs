@@ -13,7 +13,7 @@ use crate::error::{Error, Exit};
 use crate::output::{array_items, escape_for_terminal, field, print, print_line, value_text};
 
 /// The width at which text wraps on a terminal.
-const WIDTH: usize = 80;
+pub(super) const WIDTH: usize = 80;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
@@ -93,7 +93,7 @@ fn format_finding(finding: &Value, width: usize) -> String {
 }
 
 /// Indents and wraps text. A command in backticks stays on one line, so that it can be copied.
-fn indent_and_wrap(text: &str, width: usize) -> String {
+pub(super) fn indent_and_wrap(text: &str, width: usize) -> String {
     let mut is_code = false;
     let words = text.split(|character| {
         if character == '`' {

@@ -70,6 +70,10 @@ pub struct Catalog {
     pub cluster: Section<0, cluster::ClusterEntry>,
     pub tokens: Section<1, cluster::JoinToken>,
     pub audit: audit::AuditTrail,
+    /// The alerts of the doctor whose end `alert_url` has yet to accept, by a digest of their keys.
+    pub alerts: Section<1, Value>,
+    /// The silences of alerts, keyed by virtual host, which may be empty, and by such a digest.
+    pub silences: Section<2, Value>,
 }
 
 impl Catalog {
@@ -204,7 +208,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 22] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 24] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.deleted_default_users),
@@ -228,6 +232,8 @@ impl Catalog {
             ("audit", &mut self.audit.records),
             ("audit-counts", &mut self.audit.counts),
             ("audit-cursor", &mut self.audit.cursors),
+            ("alert", &mut self.alerts),
+            ("silence", &mut self.silences),
         ]
     }
 }

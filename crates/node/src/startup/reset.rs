@@ -90,8 +90,8 @@ fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Empties the catalog, except for the clock, the audit trail, and the list of collections that
-/// have yet to be deleted from the ingest database.
+/// Empties the catalog, except for the clock, the audit trail, the alerts whose end has yet to be
+/// sent, and the list of collections that have yet to be deleted from the ingest database.
 fn clear(catalog: &mut Catalog) {
     catalog.users.remove_where(|_| true);
     catalog.deleted_default_users.remove_where(|_| true);
@@ -103,6 +103,7 @@ fn clear(catalog: &mut Catalog) {
     catalog.links.remove_where(|_| true);
     catalog.global_parameters.remove_where(|_| true);
     catalog.ingest_rules.remove_where(|_| true);
+    catalog.silences.remove_where(|_| true);
     catalog.audit.cursors.remove_where(|_| true);
     catalog.pending_import.remove_where(|_| true);
 }

@@ -77,6 +77,7 @@ const MESSAGE_BOUND: Field = Field {
 
 pub(super) const DRY_RUN: &[Field] = &[query("dry_run", DryRun)];
 pub(super) const FORCE: &[Field] = &[query("force", Value)];
+pub(super) const SILENCE: &[Field] = &[body("seconds", Value), body("reason", Value)];
 
 // Logins and users
 pub(super) const SOURCE_TRACKING: &[Field] = &[body("enabled", Value)];
@@ -199,6 +200,25 @@ pub(super) const DOCUMENTS: &[Field] = &[
     body("limit", Value),
     body("skip", Value),
 ];
+pub(super) const DOCUMENT_DELETION: &[Field] = &[
+    body("dry_run", DryRun),
+    body("topic", Value),
+    body("filter", Presence),
+    body("from", Value),
+    body("to", Value),
+    body("last_id", Unrecorded),
+    response("documents"),
+];
+pub(super) const SERIES_DELETION: &[Field] = &[
+    body("dry_run", DryRun),
+    body("topic", Value),
+    body("field", Value),
+    body("from", Value),
+    body("to", Value),
+    body("last_id", Unrecorded),
+    response("series"),
+];
+pub(super) const SERIES_REBUILD: &[Field] = &[body("dry_run", DryRun), response("documents")];
 
 // Nodes and the cluster
 pub(super) const DRAIN: &[Field] = &[

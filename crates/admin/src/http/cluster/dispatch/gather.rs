@@ -184,7 +184,13 @@ async fn request_all_parts(
     for (node, vhosts, part) in answers {
         let member = members.iter().find(|member| member.id == node);
         let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
-        if let Some(part) = part {
+        // A node of release 0.3 or earlier has no alerts.
+        let lacks_route = |part: &Response<Bytes>| {
+            strategy == MergeStrategy::Alerts
+                && node != cluster.local_id()
+                && part.status() == StatusCode::NOT_FOUND
+        };
+        if let Some(part) = part.filter(|part| !lacks_route(part)) {
             gathered.parts.push((name, part));
         } else {
             gathered.missing_nodes.push(name);
@@ -226,6 +232,7 @@ impl Gathered {
             | MergeStrategy::Concatenated(..)
             | MergeStrategy::Totals
             | MergeStrategy::Findings
+            | MergeStrategy::Alerts
             | MergeStrategy::Each => !status.is_success(),
         };
         if let Some(index) = self

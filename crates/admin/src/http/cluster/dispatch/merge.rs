@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use super::rule::MergeStrategy;
+use crate::alerts::list::AlertList;
 use crate::http::prelude::*;
 
 /// The maximum number of findings of one kind, which is the same as on a single node.
@@ -34,6 +35,11 @@ pub(super) fn merge_responses(
         MergeStrategy::Concatenated(field, order) => ok(&concatenate(parse_parts()?, field, order)),
         MergeStrategy::Totals => ok(&parse_parts()?.into_iter().reduce(add_totals)),
         MergeStrategy::Findings => ok(&merge_findings(&nodes, parse_parts()?)),
+        MergeStrategy::Alerts => {
+            let lists: Vec<AlertList> =
+                serde_json::from_value(parse_parts()?.into()).map_err(ApiError::internal)?;
+            ok(&lists.into_iter().reduce(AlertList::merge))
+        }
         // This strategy looks for the node that has one client connection. The response of such a
         // node is returned without a merge, so at this point no node has the connection.
         MergeStrategy::Owner => Err(ApiError::not_found()),

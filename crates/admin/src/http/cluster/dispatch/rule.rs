@@ -42,6 +42,8 @@ pub(crate) enum MergeStrategy {
     Totals,
     /// The problems that the self-diagnosis of each node has found.
     Findings,
+    /// The alerts for which each node is responsible.
+    Alerts,
     /// The request concerns one client connection, and the node that has it supplies the response.
     Owner,
     /// Every node executes the request.

@@ -1,0 +1,78 @@
+//! Reports the start and end of the doctor's findings and of the alerts on readings.
+//!
+//! ```text
+//! doctor ────► Tracker ─┬─► messages under $SYS/alerts
+//! collections ─► Feed ──┴─► sender ─► alert_url
+//! ```
+//!
+//! Invariants:
+//! - The sender reads only memory, so it waits for no disk, database or quorum.
+//! - A start or an end is recorded as delivered only after the receiver has accepted it.
+
+pub(crate) mod access;
+pub(crate) mod alert;
+mod chat;
+mod feeds;
+mod findings;
+pub(crate) mod key;
+pub(crate) mod list;
+mod messages;
+mod sender;
+pub(crate) mod silences;
+mod tracker;
+pub(crate) mod webhook;
+
+use std::sync::Arc;
+
+use menzil_base::config::Settings;
+use menzil_ingest::Ingest;
+use menzil_node::driver::Node;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::doctor::Doctor;
+use alert::Alert;
+
+/// The alerts for which this node is responsible.
+#[derive(Default)]
+pub(crate) struct Alerts {
+    tracker: Mutex<tracker::Tracker>,
+    /// Whether the tracker has seen the doctor's first report.
+    has_report: watch::Sender<bool>,
+    feeds: Mutex<Vec<Arc<feeds::Feed>>>,
+    sender_wakeup: Notify,
+    store_wakeup: Notify,
+}
+
+impl Alerts {
+    /// Tracks and delivers alerts until the server stops.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        node: Arc<Node>,
+        ingest: Arc<Ingest>,
+        doctor: Arc<Doctor>,
+    ) {
+        messages::register_service(&node);
+        tokio::join!(
+            findings::observe_loop(&self, &node, &doctor),
+            findings::store_loop(&self, &node),
+            feeds::read_loop(&self, &node, &ingest),
+            node.until_stopped(sender::send_loop(&self, &node, &doctor)),
+        );
+    }
+
+    /// Returns the findings that are firing. Waits for the doctor's first report.
+    pub(crate) async fn firing_findings(&self) -> Vec<Alert> {
+        let mut has_report = self.has_report.subscribe();
+        let _ = has_report.wait_for(|has_report| *has_report).await;
+        self.tracker.lock().firing().cloned().collect()
+    }
+}
+
+/// Checks `alert_url` and `alert_ca`, without connecting.
+pub fn check_settings(settings: &Settings) -> Result<(), String> {
+    if settings.alert_url.is_empty() {
+        return Ok(());
+    }
+    webhook::Webhook::new(settings).map(drop)
+}

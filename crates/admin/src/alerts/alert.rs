@@ -1,0 +1,269 @@
+//! An alert, as the API, the messages and the requests to `alert_url` show it.
+
+use menzil_base::host::node_name;
+use menzil_base::log::format_timestamp;
+use menzil_ingest::alerts::Excursion;
+use menzil_model::{CollectionName, Name, text_of};
+use menzil_node::driver::Node;
+use serde::{Deserialize, Serialize};
+
+use super::key::Key;
+use crate::doctor::words::{format_count, format_duration, quoted};
+use crate::finding::{Finding, Kind, ObjectType, Severity};
+
+/// The kind of an alert on readings.
+pub(super) const READING: &str = "reading";
+/// The kinds of findings whose object is a collection.
+const COLLECTION_KINDS: [Kind; 7] = [
+    Kind::AlertFieldMissing,
+    Kind::DeviceClock,
+    Kind::SeriesPaused,
+    Kind::SkippedValues,
+    Kind::CollectionBacklog,
+    Kind::SeriesLimit,
+    Kind::UnreadablePayloads,
+];
+const TOPIC_CHARS_MAX: usize = 255;
+
+/// A problem that has begun or ended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Alert {
+    /// The name of the alert, which is the same at its start and end.
+    #[cfg_attr(test, schema(value_type = String))]
+    pub(crate) key: Key,
+    pub(crate) status: Status,
+    pub(crate) severity: Severity,
+    /// The kind of the doctor's finding, or `reading`.
+    pub(crate) kind: String,
+    /// The virtual host, or null if the alert concerns a node or the cluster.
+    #[cfg_attr(test, schema(required))]
+    pub(crate) vhost: Option<String>,
+    /// The type of a finding's object, or `collection`.
+    pub(crate) object_type: String,
+    pub(crate) object: String,
+    /// The node that reports the alert.
+    pub(crate) node: String,
+    /// When the problem began, in milliseconds since 1970.
+    pub(crate) since: u64,
+    /// When the problem ended, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ended: Option<u64>,
+    pub(crate) text: String,
+    #[serde(flatten)]
+    pub(crate) details: Details,
+}
+
+/// The fields that only some alerts have.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = AlertDetails))]
+pub(crate) struct Details {
+    /// What to do about a finding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) routing_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    connection: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<String>,
+    /// The name of the alert in its ingest rule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+    /// The topic of the device.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<String>,
+    /// The reading that was furthest beyond the limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peak: Option<f64>,
+    /// When the alert's silence ends, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) silenced_until: Option<u64>,
+    /// Whether the caller may silence the alert.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) may_silence: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(test, schema(as = AlertStatus))]
+pub(crate) enum Status {
+    Firing,
+    Resolved,
+}
+
+impl Alert {
+    pub(super) fn from_finding(finding: &Finding, since: u64) -> Self {
+        let object_type = if COLLECTION_KINDS.contains(&finding.kind) {
+            "collection".to_owned()
+        } else {
+            json_name(finding.object_type)
+        };
+        Self {
+            key: key_of(finding, &object_type),
+            status: Status::Firing,
+            severity: finding.severity,
+            kind: json_name(finding.kind),
+            vhost: finding.vhost.clone(),
+            object_type,
+            object: finding.object.clone(),
+            node: node_name().to_owned(),
+            since,
+            ended: None,
+            text: finding.text.clone(),
+            details: Details {
+                fix: Some(finding.fix.clone()),
+                routing_key: finding.routing_key.clone(),
+                connection: finding.connection.clone(),
+                link: finding.link.clone(),
+                ..Details::default()
+            },
+        }
+    }
+
+    pub(crate) fn from_excursion(
+        vhost: &Name,
+        collection: &CollectionName,
+        excursion: Excursion,
+        status: Status,
+    ) -> Self {
+        let vhost = text_of(vhost.as_bytes());
+        let collection = collection.as_str();
+        Self {
+            key: Key::new(&[
+                "vhost",
+                &vhost,
+                "collection",
+                collection,
+                &excursion.alert,
+                &excursion.topic,
+            ]),
+            status,
+            severity: Severity::Serious,
+            kind: READING.to_owned(),
+            vhost: Some(vhost),
+            object_type: "collection".to_owned(),
+            object: collection.to_owned(),
+            node: node_name().to_owned(),
+            since: unsigned(excursion.start),
+            ended: excursion.end.map(unsigned),
+            text: describe(collection, &excursion),
+            details: Details {
+                name: Some(excursion.alert),
+                topic: Some(excursion.topic),
+                field: excursion.field,
+                peak: excursion.peak,
+                ..Details::default()
+            },
+        }
+    }
+
+    /// Returns one alert for `count` more findings of this kind, which have no description.
+    pub(super) fn summary_of_others(&self, count: u64) -> Self {
+        let object = "other-objects";
+        Self {
+            key: match &self.vhost {
+                Some(vhost) => Key::new(&["vhost", vhost, "other", object, &self.kind]),
+                None => Key::new(&["node", node_name(), &self.kind, object]),
+            },
+            object_type: json_name(ObjectType::Node),
+            object: object.to_owned(),
+            text: format!(
+                "The doctor has {} of the kind {}.",
+                format_count(count, "more finding"),
+                self.kind
+            ),
+            details: Details {
+                fix: Some("Fix the listed findings of this kind to see the others.".to_owned()),
+                ..Details::default()
+            },
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn is_firing(&self) -> bool {
+        self.status == Status::Firing
+    }
+}
+
+/// The current time, as alerts and silences state it.
+pub(crate) fn calendar_ms(node: &Node) -> u64 {
+    node.clock.to_calendar_ms(node.clock.now_ms())
+}
+
+/// Returns the name that a variant has in JSON.
+pub(super) fn json_name(variant: impl Serialize) -> String {
+    let value = serde_json::to_value(variant).unwrap_or_default();
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns a finding's key. It omits routing keys and connections, which change while the problem
+/// stays the same.
+fn key_of(finding: &Finding, object_type: &str) -> Key {
+    let kind = json_name(finding.kind);
+    let object = finding.link.as_ref().unwrap_or(&finding.object);
+    if let Some(vhost) = &finding.vhost {
+        let object_type = if object_type == "node" {
+            "other"
+        } else {
+            object_type
+        };
+        return Key::new(&["vhost", vhost, object_type, object, &kind]);
+    }
+    let is_known_only_here = matches!(finding.kind, Kind::NoQuorum | Kind::LaggingFollower)
+        || (finding.kind == Kind::NoLeader && object == node_name());
+    if finding.object_type == ObjectType::Cluster && !is_known_only_here {
+        Key::new(&["cluster", &kind, object])
+    } else {
+        Key::new(&["node", node_name(), &kind, object])
+    }
+}
+
+fn describe(collection: &str, excursion: &Excursion) -> String {
+    let topic: String = excursion.topic.chars().take(TOPIC_CHARS_MAX).collect();
+    let subject = match &excursion.field {
+        Some(field) => format!("{} of {}", quoted(field), quoted(topic)),
+        None => quoted(topic),
+    };
+    let state = match (excursion.above, excursion.below) {
+        (Some(limit), _) => format!("above {limit}"),
+        (None, Some(limit)) => format!("below {limit}"),
+        (None, None) => "silent".to_owned(),
+    };
+    let start = format_time(excursion.start);
+    let peak = excursion
+        .peak
+        .map_or_else(String::new, |peak| format!(", and reached {peak}"));
+    let problem = match excursion.end {
+        _ if excursion.withdrawn => format!(
+            "was {state} at {start}. The alert is withdrawn, because its rule or its readings have \
+             changed"
+        ),
+        Some(end) => format!(
+            "was {state} for {}, from {start} to {}{peak}",
+            format_duration(end.abs_diff(excursion.start) / 1000),
+            format_time(end)
+        ),
+        None => format!("has been {state} since {start}{peak}"),
+    };
+    format!(
+        "Alert {} of collection {}: {subject} {problem}.",
+        quoted(&excursion.alert),
+        quoted(collection)
+    )
+}
+
+/// Formats a time as in `2027-01-02 08:15:00 UTC`.
+fn format_time(time_ms: i64) -> String {
+    let timestamp = format_timestamp(unsigned(time_ms)).replace('T', " ");
+    let seconds = timestamp.split('.').next().unwrap_or_default();
+    format!("{seconds} UTC")
+}
+
+fn unsigned(time_ms: i64) -> u64 {
+    u64::try_from(time_ms).unwrap_or(0)
+}

@@ -1,0 +1,354 @@
+//! Reads the starts and ends of the alerts on readings from their collections.
+//!
+//! A collection numbers these *changes*. They are read once for messages and once for `alert_url`,
+//! so that a failing receiver delays no messages.
+//!
+//! Invariant: a position is acknowledged only after both have all changes up to it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::Shard;
+use menzil_documents::Error;
+use menzil_ingest::Ingest;
+use menzil_ingest::alerts::{Change, FeedPosition, Selection};
+use menzil_model::{CollectionName, Name, text_of};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use parking_lot::Mutex;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
+
+use super::alert::{Alert, Status, calendar_ms};
+use super::key::Key;
+use super::silences::{Silence, Silences};
+use super::{Alerts, messages};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval for silences, and for a node that has no feeds.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The most changes in one read. No more are read while this many wait for the sender.
+const PAGE_CHANGES: usize = 1000;
+/// The most firing alerts of one collection that are remembered.
+const FIRING_MAX: usize = 100_000;
+
+/// The changes of one collection under one leader.
+pub(super) struct Feed {
+    shard: Arc<ShardDriver>,
+    collection: CollectionName,
+    /// The key that covers the collection's alerts.
+    key: Key,
+    epoch: u64,
+    pub(super) state: Mutex<FeedState>,
+}
+
+#[derive(Default)]
+pub(super) struct FeedState {
+    /// The position of the collection's last change.
+    last: u64,
+    /// The position up to which changes were published as messages.
+    published: u64,
+    /// The position up to which changes were added to `queue`.
+    queued: u64,
+    /// The changes for `alert_url`, with their positions. Only the sender removes them.
+    pub(super) queue: VecDeque<(u64, Alert)>,
+    /// The keys and end times of the silences whose alerts were queued again.
+    reminded: BTreeSet<(Key, u64)>,
+    /// The alerts that are firing, or `None` until they have been read.
+    firing: Option<BTreeMap<Key, Alert>>,
+}
+
+pub(super) async fn read_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &Arc<Ingest>) {
+    // Each virtual host has its own reader, because its database or its replicas can be slow.
+    let mut readers = BTreeMap::<Name, JoinHandle<()>>::new();
+    let mut ended: Arc<[Silence]> = Arc::default();
+    let mut silences_read_at = Instant::now();
+    loop {
+        let feeds = refresh(alerts, node, ingest);
+        if !node.settings.alert_url.is_empty() && silences_read_at.elapsed() >= SLOW_POLL_INTERVAL {
+            ended = Silences::read(node).ended.into();
+            silences_read_at = Instant::now();
+        }
+        readers.retain(|_, reader| !reader.is_finished());
+        let mut due = BTreeMap::<Name, Vec<Arc<Feed>>>::new();
+        for feed in feeds.iter().filter(|feed| feed.has_work(&ended)) {
+            due.entry(feed.shard.name.clone())
+                .or_default()
+                .push(Arc::clone(feed));
+        }
+        for (vhost, feeds) in due {
+            let reader = Reader {
+                alerts: Arc::clone(alerts),
+                node: Arc::clone(node),
+                ingest: Arc::clone(ingest),
+                ended: Arc::clone(&ended),
+            };
+            readers
+                .entry(vhost)
+                .or_insert_with(|| spawn_blocking(move || reader.read(&feeds)));
+        }
+        let interval = if feeds.is_empty() {
+            SLOW_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        if !node.sleep(interval).await {
+            // This acknowledges the last deliveries, so that the next start does not repeat them.
+            refresh(alerts, node, ingest);
+            return;
+        }
+    }
+}
+
+/// Updates and returns the list of feeds, and acknowledges what they have delivered.
+fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
+    let old_feeds = alerts.feeds.lock().clone();
+    let mut old_feeds: BTreeMap<_, _> = old_feeds
+        .iter()
+        .map(|feed| ((feed.shard.name.clone(), feed.collection.clone()), feed))
+        .collect();
+    let mut feeds = Vec::new();
+    for shard in node.shards.all() {
+        for (collection, position) in ingest.alert_positions(&shard) {
+            let feed = match old_feeds.remove(&(shard.name.clone(), collection.clone())) {
+                Some(old) if old.continues_at(&shard, position) => Arc::clone(old),
+                _ => Arc::new(Feed::new(&shard, &collection, position)),
+            };
+            let mut state = feed.state.lock();
+            state.last = position.last;
+            if node.settings.alert_url.is_empty() {
+                state.queued = position.last;
+                state.firing.get_or_insert_default();
+            }
+            let delivered = state.delivered();
+            drop(state);
+            if delivered > position.acknowledged {
+                ingest.acknowledge_alerts(&shard, &collection, feed.epoch, delivered);
+            }
+            feeds.push(feed);
+        }
+    }
+    let mut sent_feeds = feeds.clone();
+    for feed in old_feeds.into_values().filter(|feed| feed.is_deleted(node)) {
+        let mut state = feed.state.lock();
+        state.end_all(calendar_ms(node));
+        if !state.queue.is_empty() {
+            sent_feeds.push(Arc::clone(feed));
+        }
+    }
+    *alerts.feeds.lock() = sent_feeds;
+    feeds
+}
+
+impl Feed {
+    fn new(shard: &Arc<ShardDriver>, collection: &CollectionName, position: FeedPosition) -> Self {
+        let vhost = text_of(shard.name.as_bytes());
+        Self {
+            shard: Arc::clone(shard),
+            collection: collection.clone(),
+            key: Key::new(&["vhost", &vhost, "collection", collection.as_str()]),
+            epoch: position.epoch,
+            state: Mutex::new(FeedState {
+                published: position.acknowledged,
+                queued: position.acknowledged,
+                ..FeedState::default()
+            }),
+        }
+    }
+
+    /// Whether this feed's positions are still valid. A restored database can have fewer changes.
+    fn continues_at(&self, shard: &Arc<ShardDriver>, position: FeedPosition) -> bool {
+        Arc::ptr_eq(&self.shard, shard)
+            && self.epoch == position.epoch
+            && self.state.lock().last <= position.last
+    }
+
+    /// Whether the collection or its virtual host was deleted, as opposed to moved to another node.
+    fn is_deleted(&self, node: &Node) -> bool {
+        let shard = &self.shard;
+        let backlogs = shard.inspect(Shard::backlogs);
+        if shard.is_deleted() || shard.commit_progress.has_ended() {
+            return node.cluster.is_none() || !node.has_vhost(shard.name.as_bytes());
+        }
+        backlogs
+            .iter()
+            .all(|backlog| backlog.collection != self.collection)
+    }
+
+    fn has_work(&self, ended: &[Silence]) -> bool {
+        let needs_reminder = !self.unhandled(ended).is_empty();
+        let state = self.state.lock();
+        state.published < state.last
+            || state.firing.is_none()
+            || (state.has_room() && (state.queued < state.last || needs_reminder))
+    }
+
+    /// Returns the keys of the ended silences whose alerts have not been queued again.
+    fn unhandled<'a>(&self, ended: &'a [Silence]) -> BTreeSet<&'a str> {
+        let state = self.state.lock();
+        self.relevant(ended)
+            .filter(|silence| {
+                !state
+                    .reminded
+                    .contains(&(silence.key.clone(), silence.until))
+            })
+            .map(|silence| silence.key.as_str())
+            .collect()
+    }
+
+    fn relevant<'a>(&self, silences: &'a [Silence]) -> impl Iterator<Item = &'a Silence> {
+        silences
+            .iter()
+            .filter(|silence| silence.key.covers(&self.key) || self.key.covers(&silence.key))
+    }
+
+    fn alert(&self, change: Change) -> Alert {
+        let status = if change.is_firing {
+            Status::Firing
+        } else {
+            Status::Resolved
+        };
+        Alert::from_excursion(&self.shard.name, &self.collection, change.excursion, status)
+    }
+}
+
+impl FeedState {
+    fn has_room(&self) -> bool {
+        self.queue.len() < PAGE_CHANGES
+    }
+
+    fn push(&mut self, position: u64, alert: Alert) {
+        if let Some(firing) = &mut self.firing {
+            if !alert.is_firing() {
+                firing.remove(&alert.key);
+            } else if firing.len() < FIRING_MAX {
+                firing.insert(alert.key.clone(), alert.clone());
+            }
+        }
+        self.queue.push_back((position, alert));
+    }
+
+    /// Queues an end for each firing alert of a deleted collection.
+    fn end_all(&mut self, now_ms: u64) {
+        for mut alert in self.firing.take().unwrap_or_default().into_values() {
+            alert.status = Status::Resolved;
+            alert.ended = Some(now_ms);
+            alert.text += " The alert is withdrawn, because its collection was deleted.";
+            self.queue.push_back((self.queued, alert));
+        }
+    }
+
+    fn delivered(&self) -> u64 {
+        let sent = self
+            .queue
+            .front()
+            .map_or(self.queued, |(position, _)| position.saturating_sub(1));
+        sent.min(self.published)
+    }
+}
+
+/// One round of reads from the database of a virtual host. It blocks its thread.
+struct Reader {
+    alerts: Arc<Alerts>,
+    node: Arc<Node>,
+    ingest: Arc<Ingest>,
+    ended: Arc<[Silence]>,
+}
+
+impl Reader {
+    fn read(&self, feeds: &[Arc<Feed>]) {
+        for feed in feeds {
+            // A failed read is repeated in the next round. The doctor reports a database that fails.
+            let _ = self.fill_queue(feed);
+            let _ = self.publish(feed);
+        }
+    }
+
+    fn fill_queue(&self, feed: &Feed) -> Result<(), Error> {
+        let state = feed.state.lock();
+        if !state.has_room() {
+            return Ok(());
+        }
+        let FeedState { queued, last, .. } = *state;
+        let is_first_read = state.firing.is_none();
+        drop(state);
+        if queued < last {
+            let page =
+                self.ingest
+                    .alert_changes(&feed.shard, &feed.collection, queued, PAGE_CHANGES)?;
+            let changes = page
+                .changes
+                .into_iter()
+                .map(|change| (change.position, feed.alert(change)));
+            let mut state = feed.state.lock();
+            for (position, alert) in changes {
+                state.push(position, alert);
+            }
+            state.queued = page.position;
+        }
+        self.alerts.sender_wakeup.notify_one();
+        if is_first_read {
+            let firing: BTreeMap<_, _> = self
+                .read_firing(feed)?
+                .into_iter()
+                .map(|alert| (alert.key.clone(), alert))
+                .collect();
+            feed.state.lock().firing = Some(firing);
+        }
+        self.queue_reminders(feed)
+    }
+
+    /// Queues the alerts that are still firing at the end of their silence.
+    fn queue_reminders(&self, feed: &Feed) -> Result<(), Error> {
+        let keys = feed.unhandled(&self.ended);
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let mut reminders = self.read_firing(feed)?;
+        reminders.retain(|alert| alert.key.prefixes().any(|prefix| keys.contains(prefix)));
+        let mut state = feed.state.lock();
+        let position = state.queued + 1;
+        state
+            .queue
+            .extend(reminders.into_iter().map(|alert| (position, alert)));
+        state.reminded = feed
+            .relevant(&self.ended)
+            .map(|silence| (silence.key.clone(), silence.until))
+            .collect();
+        self.alerts.sender_wakeup.notify_one();
+        Ok(())
+    }
+
+    fn read_firing(&self, feed: &Feed) -> Result<Vec<Alert>, Error> {
+        let Feed {
+            shard, collection, ..
+        } = feed;
+        let excursions =
+            self.ingest
+                .excursions(shard, collection, &Selection::active(FIRING_MAX))?;
+        let alert =
+            |excursion| Alert::from_excursion(&shard.name, collection, excursion, Status::Firing);
+        Ok(excursions.into_iter().map(alert).collect())
+    }
+
+    fn publish(&self, feed: &Feed) -> Result<(), Error> {
+        let FeedState {
+            published, last, ..
+        } = *feed.state.lock();
+        if published >= last {
+            return Ok(());
+        }
+        let page =
+            self.ingest
+                .alert_changes(&feed.shard, &feed.collection, published, PAGE_CHANGES)?;
+        for change in page.changes {
+            if *self.node.stopping.borrow() {
+                return Ok(());
+            }
+            messages::publish(&self.node, &feed.alert(change));
+        }
+        feed.state.lock().published = page.position;
+        Ok(())
+    }
+}

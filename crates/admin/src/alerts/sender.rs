@@ -1,0 +1,220 @@
+//! Sends the waiting starts and ends to `alert_url`, one request at a time.
+//!
+//! Invariant: at most ten requests with alerts are made in any minute, including retries.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use menzil_base::host::node_name;
+use menzil_base::log;
+use menzil_node::driver::Node;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::alert::Alert;
+use super::feeds::Feed;
+use super::silences::Silences;
+use super::webhook::{self, Failure};
+use super::{Alerts, chat};
+use crate::doctor::Doctor;
+use crate::finding::{Finding, Kind};
+
+/// The bytes of alerts after which a request takes no more.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+/// The lowest value to which refusals reduce that limit.
+const BATCH_BYTES_MIN: usize = 8 << 10;
+/// The number of requests in a minute that follow each other after [`SHORT_PAUSE`].
+const BURST_REQUESTS: usize = 5;
+const SHORT_PAUSE: Duration = Duration::from_millis(500);
+const LONG_PAUSE: Duration = Duration::from_secs(10);
+const MINUTE: Duration = Duration::from_mins(1);
+/// The number of consecutive failures that the doctor reports.
+const REPORTED_FAILURES: u32 = 3;
+
+pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor) {
+    if node.settings.alert_url.is_empty() {
+        return;
+    }
+    let heartbeat = Duration::from_secs(node.settings.alert_heartbeat_seconds.into());
+    let mut heartbeat_at = Instant::now();
+    let mut pace = Pace::default();
+    let mut bytes_max = BATCH_BYTES_MAX;
+    let mut failures = 0_u32;
+    let mut turn = 0_usize;
+    loop {
+        let batch = Batch::collect(alerts, &Silences::read(node), bytes_max, turn);
+        let body = if batch.alerts.is_empty() {
+            bytes_max = BATCH_BYTES_MAX;
+            let woken = alerts.sender_wakeup.notified();
+            if heartbeat.is_zero() {
+                woken.await;
+                continue;
+            }
+            if timeout_at(heartbeat_at, woken).await.is_ok() {
+                continue;
+            }
+            webhook::notice("heartbeat", &format!("Node {} is running.", node_name()))
+        } else {
+            chat::body(&batch.alerts)
+        };
+
+        let mut pause = Duration::ZERO;
+        if let Err(failure) = webhook::post(node, &body).await {
+            failures = failures.saturating_add(1);
+            report(doctor, &failure, failures);
+            pause = Duration::from_secs(failures.into()).min(LONG_PAUSE);
+            if let Failure::Refused {
+                status,
+                retry_after,
+            } = failure
+            {
+                pause = pause.max(retry_after);
+                // Some receivers refuse a large body with 400.
+                if matches!(
+                    status,
+                    StatusCode::PAYLOAD_TOO_LARGE | StatusCode::BAD_REQUEST
+                ) {
+                    bytes_max = (batch.bytes / 2).max(BATCH_BYTES_MIN);
+                }
+            }
+        } else {
+            failures = 0;
+            doctor.set_delivery_finding(None);
+            heartbeat_at = Instant::now() + heartbeat;
+            batch.confirm(alerts);
+        }
+        turn = turn.wrapping_add(1);
+        // A heartbeat must not delay an alert.
+        if !batch.alerts.is_empty() || failures > 0 {
+            sleep(pause.max(pace.pause_after(Instant::now()))).await;
+        }
+    }
+}
+
+fn report(doctor: &Doctor, failure: &Failure, failures: u32) {
+    if failures == 1 {
+        log::warn(
+            "cannot send to alert_url; the request will be repeated",
+            &[("error", &failure.to_string())],
+        );
+    }
+    if failures < REPORTED_FAILURES {
+        return;
+    }
+    let text = format!(
+        "Alerts are not being delivered. The last {failures} requests to `alert_url` have failed: \
+         {failure}."
+    );
+    let fix = "Repair the receiver, or correct `alert_url` and restart the server. Then run \
+               `menzil alerts test`. The waiting alerts are sent when the receiver answers.";
+    let finding = Finding::new(Kind::AlertDelivery, "alert_url", text, fix.to_owned());
+    doctor.set_delivery_finding(Some(finding));
+}
+
+/// The starts and ends of one request.
+#[derive(Default)]
+struct Batch {
+    alerts: Vec<Alert>,
+    bytes: usize,
+    /// The feeds, each with the number of changes that the batch has from the front of its queue.
+    feeds: Vec<(Arc<Feed>, usize)>,
+}
+
+impl Batch {
+    /// Takes from the findings and from each feed in turn, so that a storm in one of them does not
+    /// delay the others. `turn` selects the first feed.
+    fn collect(alerts: &Alerts, silences: &Silences, bytes_max: usize, turn: usize) -> Self {
+        let mut findings = alerts.tracker.lock().pending(silences).into_iter();
+        let mut feeds = alerts.feeds.lock().clone();
+        feeds.retain(|feed| {
+            let queue = &mut feed.state.lock().queue;
+            queue.retain(|(_, alert)| !silences.mutes(alert));
+            !queue.is_empty()
+        });
+        let mut feeds: Vec<_> = feeds.into_iter().map(|feed| (feed, 0)).collect();
+        let first = turn.checked_rem(feeds.len()).unwrap_or(0);
+        feeds.rotate_left(first);
+
+        let mut batch = Self::default();
+        while batch.bytes < bytes_max {
+            let count_before = batch.alerts.len();
+            if let Some(alert) = findings.next() {
+                batch.push(alert);
+            }
+            for (feed, count) in &mut feeds {
+                // A change that was queued after the check above can be silenced.
+                if batch.bytes < bytes_max
+                    && let Some((_, alert)) = feed.state.lock().queue.get(*count)
+                    && !silences.mutes(alert)
+                {
+                    batch.push(alert.clone());
+                    *count += 1;
+                }
+            }
+            if batch.alerts.len() == count_before {
+                break;
+            }
+        }
+        Self { feeds, ..batch }
+    }
+
+    fn push(&mut self, alert: Alert) {
+        self.bytes += serde_json::to_vec(&alert).map_or(0, |json| json.len());
+        self.alerts.push(alert);
+    }
+
+    fn confirm(&self, alerts: &Alerts) {
+        for (feed, count) in &self.feeds {
+            feed.state.lock().queue.drain(..*count);
+        }
+        let mut tracker = alerts.tracker.lock();
+        for alert in &self.alerts {
+            tracker.confirm(alert);
+        }
+        alerts.store_wakeup.notify_one();
+    }
+}
+
+/// The times at which the requests of the last minute ended.
+#[derive(Default)]
+struct Pace {
+    requests: VecDeque<Instant>,
+}
+
+impl Pace {
+    /// Records a request, and returns the shortest pause before the next one.
+    fn pause_after(&mut self, now: Instant) -> Duration {
+        self.requests.retain(|request| now - *request <= MINUTE);
+        self.requests.push_back(now);
+        if self.requests.len() < BURST_REQUESTS {
+            SHORT_PAUSE
+        } else {
+            LONG_PAUSE
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_minute_has_more_than_ten_requests() {
+        for idle_seconds in 0..70 {
+            for storm_requests in 1..15 {
+                let mut pace = Pace::default();
+                let mut now = Instant::now();
+                let mut times = Vec::new();
+                for number in 0..100 {
+                    times.push(now);
+                    now += pace.pause_after(now);
+                    if number % storm_requests == 0 {
+                        now += Duration::from_secs(idle_seconds);
+                    }
+                }
+                assert!(times.windows(11).all(|run| run[10] - run[0] > MINUTE));
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Silences, which keep alerts from being sent to `alert_url` for a time.
+//!
+//! A silence stays in the catalog for [`KEPT_MS`] after its end. A node that starts in that time
+//! still learns that it must send the alerts which were held back.
+
+use std::collections::BTreeMap;
+
+use menzil_model::Name;
+use menzil_node::driver::Node;
+use menzil_node::metadata::catalog::Catalog;
+use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::alert::{Alert, calendar_ms};
+use super::key::{Key, Scope};
+
+const KEPT_MS: u64 = 86_400_000;
+const PER_USER_MAX: usize = 1000;
+
+/// A period in which some alerts are not sent to `alert_url`.
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Silence {
+    /// The key of an alert, or its first parts.
+    #[cfg_attr(test, schema(value_type = String))]
+    pub(crate) key: Key,
+    /// The start, in milliseconds since 1970.
+    pub(crate) since: u64,
+    /// The end, in milliseconds since 1970.
+    pub(crate) until: u64,
+    pub(crate) user: String,
+    pub(crate) reason: String,
+}
+
+/// The silences at one moment.
+#[derive(Default)]
+pub(crate) struct Silences {
+    pub(crate) active: BTreeMap<String, Silence>,
+    /// The silences that have ended within [`KEPT_MS`].
+    pub(super) ended: Vec<Silence>,
+}
+
+impl Silences {
+    pub(crate) fn read(node: &Node) -> Self {
+        let now_ms = calendar_ms(node);
+        let mut silences = Self::default();
+        for silence in stored(&node.catalog.read()) {
+            if silence.until > now_ms {
+                silences
+                    .active
+                    .insert(silence.key.as_str().to_owned(), silence);
+            } else if !silence.is_obsolete(now_ms) {
+                silences.ended.push(silence);
+            }
+        }
+        silences
+    }
+
+    /// When the last silence of an alert ends.
+    pub(crate) fn until(&self, key: &Key) -> Option<u64> {
+        self.covering(key).map(|silence| silence.until).max()
+    }
+
+    /// Whether a start or an end is withheld. The end of an alert that began before its silence is
+    /// sent, because the receiver has the start.
+    pub(super) fn mutes(&self, alert: &Alert) -> bool {
+        self.covering(&alert.key)
+            .any(|silence| alert.is_firing() || alert.since > silence.since)
+    }
+
+    fn covering(&self, key: &Key) -> impl Iterator<Item = &Silence> {
+        key.prefixes().filter_map(|prefix| self.active.get(prefix))
+    }
+}
+
+impl Silence {
+    /// Stores a silence that begins now. If its key is already silenced, that start is kept.
+    pub(crate) fn store(mut self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
+        if let Scope::Vhost(vhost) = self.key.scope()
+            && !draft.vhosts.contains(vhost.as_bytes())
+        {
+            return Err(ChangeError::VirtualHostNotFound(vhost));
+        }
+        let catalog = &mut draft.catalog;
+        let now_ms = self.since;
+        let mut count = 0;
+        for other in stored(catalog) {
+            if other.is_obsolete(now_ms) {
+                catalog.silences.remove(entry_key(&other.key));
+            } else if other.key != self.key {
+                count += usize::from(other.user == self.user);
+            } else if other.until > now_ms {
+                self.since = other.since;
+            }
+        }
+        if count >= PER_USER_MAX {
+            return Err(ChangeError::Invalid(format!(
+                "a user can have at most {PER_USER_MAX} silences, including those that ended in \
+                 the last day"
+            )));
+        }
+        catalog.silences.set(entry_key(&self.key), json!(self));
+        Ok(())
+    }
+
+    /// Ends the silence that has exactly this key.
+    pub(crate) fn end(catalog: &mut Catalog, key: &Key, now_ms: u64) -> Result<(), ChangeError> {
+        let mut silence = catalog
+            .silences
+            .get(entry_key(key))
+            .and_then(decode)
+            .filter(|silence| silence.until > now_ms)
+            .ok_or(ChangeError::NotFound)?;
+        silence.until = now_ms;
+        catalog.silences.set(entry_key(key), json!(silence));
+        Ok(())
+    }
+
+    fn is_obsolete(&self, now_ms: u64) -> bool {
+        self.until + KEPT_MS < now_ms
+    }
+}
+
+fn stored(catalog: &Catalog) -> Vec<Silence> {
+    catalog
+        .silences
+        .iter()
+        .filter_map(|(_, value)| decode(value))
+        .collect()
+}
+
+fn decode(value: &Value) -> Option<Silence> {
+    Silence::deserialize(value).ok()
+}
+
+fn entry_key(key: &Key) -> [Name; 2] {
+    let vhost = match key.scope() {
+        Scope::Vhost(name) => Name::truncated_from(name.as_bytes()),
+        Scope::Node(_) | Scope::Cluster => Name::empty(),
+    };
+    [vhost, key.catalog_name()]
+}

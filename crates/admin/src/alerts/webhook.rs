@@ -1,0 +1,99 @@
+//! One request to `alert_url`. The URL's path is a secret, so no error contains it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::RETRY_AFTER;
+use hyper::{StatusCode, Uri};
+use menzil_base::config::Settings;
+use menzil_base::host::node_name;
+use menzil_base::http_client::{HttpClient, parse_url};
+use menzil_base::tls;
+use menzil_node::driver::Node;
+use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::chat;
+use super::key::Key;
+
+const TIMEOUT_SECONDS: u64 = 10;
+const RETRY_AFTER_SECONDS_MAX: u64 = 300;
+
+pub(super) struct Webhook {
+    url: Uri,
+    client: HttpClient,
+}
+
+pub(crate) enum Failure {
+    Unreachable(String),
+    Refused {
+        status: StatusCode,
+        retry_after: Duration,
+    },
+}
+
+impl Webhook {
+    /// Reads the trusted CAs, which blocks the thread.
+    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+        Ok(Self {
+            url: parse_url("alert_url", &settings.alert_url)?,
+            client: HttpClient::with_proxy(tls::alert_config(settings)?),
+        })
+    }
+}
+
+/// Posts a body. Succeeds if the receiver answers with a 2xx status.
+pub(crate) async fn post(node: &Arc<Node>, body: &Value) -> Result<(), Failure> {
+    let node = Arc::clone(node);
+    let request = async {
+        let webhook = spawn_blocking(move || Webhook::new(&node.settings)).await??;
+        webhook
+            .client
+            .send_json(&webhook.url, body.to_string())
+            .await
+    };
+    let response = timeout(Duration::from_secs(TIMEOUT_SECONDS), request)
+        .await
+        .map_err(|_| Failure::Unreachable(format!("no response within {TIMEOUT_SECONDS} s")))?
+        .map_err(|error| Failure::Unreachable(error.to_string()))?;
+    if response.status().is_success() {
+        return Ok(());
+    }
+    let seconds: u64 = response
+        .headers()
+        .get(RETRY_AFTER)
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .unwrap_or(0);
+    Err(Failure::Refused {
+        status: response.status(),
+        retry_after: Duration::from_secs(seconds.min(RETRY_AFTER_SECONDS_MAX)),
+    })
+}
+
+/// Returns the body of a request without alerts: a test or a heartbeat.
+pub(crate) fn notice(status: &str, text: &str) -> Value {
+    json!({
+        "status": status,
+        "key": Key::new(&["node", node_name(), status]),
+        "text": chat::escape(text),
+        "node": node_name(),
+        "alerts": [],
+    })
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable(reason) => f.write_str(reason),
+            Self::Refused { status, .. } if status.is_redirection() => {
+                write!(
+                    f,
+                    "the receiver responded with {status}, and redirects are not followed"
+                )
+            }
+            Self::Refused { status, .. } => write!(f, "the receiver responded with {status}"),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+"""Alerts reach `alert_url`, and users list and silence them. tests/soak/test_alert_storms.py has the long cases."""
+
+from cluster import Cluster
+from command_line import NO_PORTS, menzil
+from management import path
+from mqtt_node import node  # noqa: F401
+from support.alert_receiver import (
+    COLLECTION,
+    PAUSED,
+    RULE,
+    SECRET,
+    listed,
+    pause_queue,
+    receiver,  # noqa: F401
+    send_reading,
+)
+from support.doctor_repairs import clears, follow
+from support.http_receiver import response
+from support.polling import until
+from test_access import rabbit_hash
+
+WARM = f"{COLLECTION}:warm:cold/"
+
+
+def test_findings_beyond_the_tenth_start_and_end(node, receiver):
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    for name in ["jobs", *range(11)]:
+        pause_queue(api, name)
+    until(lambda: len({alert["key"] for alert in receiver.alerts("vhost:/:queue")}) == 12, pause=0.2)
+    start = receiver.wait(PAUSED)
+    assert f"WARNING {PAUSED}\n" in menzil("alerts", "--data-dir", broker.data)
+    follow(start["fix"], broker.data)
+    end = receiver.wait(PAUSED, "resolved")
+    assert start["since"] == end["since"] < end["ended"]
+    assert {alert["key"] for alert in receiver.alerts("vhost:/:queue", "resolved")} == {PAUSED}
+    assert PAUSED not in listed(api)
+
+
+@clears("alert_delivery")
+def test_a_failing_receiver_is_reported_and_misses_nothing_across_a_kill(node, receiver):
+    receiver.status = lambda _: response(307, "Location: /elsewhere")
+    broker = node(alert_url=receiver.url)
+    broker.api().put("ingest-rules/%2F/readings", RULE)
+    for celsius in 12, 4:
+        send_reading(broker.api(), "<!channel> @here [a](http://b)", celsius)
+    until(lambda: any(b"warm" in request.body for request in receiver.requests))
+    broker.crash()
+
+    def findings():
+        return [one for one in broker.api().get("doctor")["findings"] if one["kind"] == "alert_delivery"]
+
+    [finding] = until(findings, pause=0.5)
+    refusal = menzil("alerts", "test", "--data-dir", broker.data, code=1)
+    assert "307" in finding["text"] and "307" in refusal
+    receiver.status = lambda _: 200
+    follow(finding["fix"], broker.data)
+    assert receiver.wait(WARM, "resolved")["peak"] == 12 and receiver.alerts(WARM, "firing")
+    until(lambda: not findings(), pause=0.5)
+
+    assert {request.line for request in receiver.requests} == {f"POST /{SECRET} HTTP/1.1"}
+    assert SECRET not in f"{finding}{refusal}{broker.logged()}"
+    texts = "".join(body["text"] for body in receiver.bodies())
+    assert "channel" in texts and not any(markup in texts for markup in ("<!", "@here", "](", "://"))
+
+
+def test_the_url_is_checked_and_not_printed(tmp_path):
+    server = "server", "--data-dir", tmp_path / "data", *NO_PORTS, "--set"
+    assert SECRET not in menzil(*server, f"alert_url=http://127.0.0.1/{SECRET}", "--print-config")
+    refusal = menzil(*server, f"alert_url=htp://127.0.0.1/{SECRET}", code=1)
+    assert "alert_url" in refusal and SECRET not in refusal
+
+
+def test_the_alerts_of_a_deleted_virtual_host_end(node, receiver):
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    for device in "a", "b":
+        send_reading(api, device, 12)
+        receiver.wait(WARM + device)
+    api.delete("vhosts/%2F")
+    assert "withdrawn" in receiver.wait(f"{WARM}a", "resolved")["text"]
+
+
+def test_heartbeats_repeat(node, receiver):
+    node(alert_url=receiver.url, alert_heartbeat_seconds=1)
+    until(lambda: [body["status"] for body in receiver.bodies()].count("heartbeat") >= 2)
+
+
+def test_a_silence_survives_a_kill_and_its_end_sends_what_still_fires(node, receiver):
+    broker = node(alert_url=receiver.url)
+    keys = [f"{WARM}a", "vhost:/:queue:jobs"]
+    for key in keys:
+        menzil("alerts", "silence", key, "--for", "1h", "--reason", "defrosting", "--data-dir", broker.data)
+    broker.api().put("ingest-rules/%2F/readings", RULE)
+    pause_queue(broker.api())
+    broker.crash()
+    api = broker.api()
+    until(lambda: PAUSED in listed(api), pause=0.2)
+    for device in "a", "b":
+        send_reading(api, device, 12)
+    receiver.wait(f"{WARM}b")
+    assert not any(map(receiver.alerts, keys))
+    assert {key for key, alert in listed(api).items() if "silenced_until" in alert} == {keys[0], PAUSED}
+    for key in keys:
+        menzil("alerts", "unsilence", key, "--data-dir", broker.data)
+    for key in keys:
+        receiver.wait(key)
+    assert api.get("alerts")["silences"] == []
+
+
+def test_alerts_and_silences_need_the_permissions_of_their_objects(node):
+    api = node().api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "a", 12)
+    pause_queue(api)
+    keys = {PAUSED, f"{WARM}a"}
+    until(lambda: keys <= listed(api).keys(), pause=0.2)
+
+    def silence(user, key, seconds=600):
+        return user.request("PUT", path("alerts", "silences", key), {"seconds": seconds}).status
+
+    for tags, read, configure, visible, silenceable in [
+        ("management", ".*", "^readings$", keys, keys - {PAUSED}),
+        ("management", "^jobs$", ".*", {PAUSED}, {PAUSED}),
+        ("monitoring", "^$", ".*", {PAUSED}, set()),
+        ("management", "^$", ".*", set(), set()),
+    ]:
+        api.put("users/ada", {"password_hash": rabbit_hash("sha256"), "tags": tags})
+        api.put("permissions/%2F/ada", {"read": read, "configure": configure, "write": ""})
+        ada = api.as_user("ada", "pw")
+        assert listed(ada).keys() & keys == visible
+        assert {key for key in visible if listed(ada)[key]["may_silence"]} == silenceable
+        tried = [*keys, "vhost:/", "vhost:/:queue", "cluster"]
+        assert {key for key in tried if silence(ada, key) == 204} == silenceable
+        assert {one["key"] for one in ada.get("alerts")["silences"]} <= visible
+    assert [silence(api, "jobs"), silence(api, PAUSED, 0), silence(api, "vhost:none")] == [400, 400, 404]
+
+
+def test_a_new_leader_ends_only_what_has_ended_and_a_lost_quorum_is_sent(receiver):
+    with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
+        pause_queue(cluster.leader().api())
+        receiver.wait(PAUSED)
+        old, new = cluster.leader(), cluster.followers()[0]
+        old.kill()
+        receiver.wait(f"cluster:node_down:{old.name}")
+        for member in cluster.running():
+            until(lambda: PAUSED in listed(member.api()), pause=0.5)  # noqa: B023
+        next(member for member in cluster.running() if member is not new).kill()
+        receiver.wait(f"node:{new.name}:no_quorum")
+        until(lambda: new.api().get("alerts")["errors"], pause=0.5)
+        assert not receiver.alerts(PAUSED, "resolved")
