@@ -73,9 +73,9 @@ def measure(binary: Path, sink: str, days: int) -> Figures:
 
 
 @contextlib.contextmanager
-def started(binary: Path, sink: str) -> Iterator[broker.Menzil]:
+def started(binary: Path, sink: str, *more_settings: str) -> Iterator[broker.Menzil]:
     with contextlib.ExitStack() as stack:
-        settings = ["ingest_wait_seconds=600"]
+        settings = ["ingest_wait_seconds=600", *more_settings]
         if sink == "PostgreSQL":
             database = stack.enter_context(contextlib.closing(Postgres()))
             database.start()

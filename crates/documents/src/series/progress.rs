@@ -12,16 +12,26 @@ use crate::sink::Retention;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Progress {
     /// The last id that had been assigned. Later documents are not described.
-    last_id: u64,
+    pub(super) last_id: u64,
     /// The documents up to this id had been deleted.
-    deleted_id: u64,
+    pub(super) deleted_id: u64,
     /// The documents that arrived before this time had been deleted. After a step of the clock,
     /// they need not be those with the lowest ids.
     received_at_min: u64,
-    series: Option<State>,
+    pub(super) series: Option<State>,
 }
 
 impl Progress {
+    /// The last id that had been assigned.
+    pub fn last_id(&self) -> u64 {
+        self.last_id
+    }
+
+    /// The last id that had been counted, or `None` if the collection had no series.
+    pub fn counted_id(&self) -> Option<u64> {
+        self.series.as_ref().map(|state| state.counted_id)
+    }
+
     /// Whether the collection had series, even if they were turned off.
     pub fn has_series(&self) -> bool {
         self.series.is_some()
@@ -63,7 +73,7 @@ impl Series<'_> {
         {
             return Ok(());
         }
-        self.write(|tables| {
+        let state = self.write(|tables| {
             let before = tables.state_or_create()?;
             let mut state = before.clone();
             state.copy_settings_from(source);
@@ -74,6 +84,13 @@ impl Series<'_> {
             }
             tables.save_if_changed(&before, state)
         })?;
+        if let Some(alerts) = source.alerts()
+            && state.counted_id < source.counted_id
+        {
+            let definitions: Vec<_> = alerts.definitions().cloned().collect();
+            // An id is the arrival time in microseconds.
+            self.define_alerts(&definitions, 0, state.counted_id.cast_signed() / 1000)?;
+        }
         self.count_all(source.counted_id, source.retention_cutoffs())
     }
 

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The length of a rollup's period. Periods are counted from 1970 in UTC.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Resolution {
     /// 15 minutes.
     QuarterHour,
@@ -41,7 +41,7 @@ impl Resolution {
 }
 
 /// A value, with the time at which the device measured it and the id of its document.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Reading {
     pub(super) value: f64,
     pub(super) time: i64,
@@ -54,12 +54,17 @@ const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
 impl Reading {
     /// Whether this reading replaces `other` as the latest value.
     pub(super) fn supersedes(self, other: Self) -> bool {
-        (self.capped_time(), self.time, self.id) > (other.capped_time(), other.time, other.id)
+        self.order() > other.order()
+    }
+
+    /// Returns the key that sorts a series' readings, with its latest value last.
+    pub(super) fn order(self) -> (i64, i64, i64) {
+        (self.capped_time(), self.time, self.id)
     }
 
     /// The device time, limited so that a time in the future does not hide the readings that
     /// follow.
-    fn capped_time(self) -> i64 {
+    pub(super) fn capped_time(self) -> i64 {
         // An id is the arrival time in microseconds.
         let arrival_ms = self.id / 1000;
         self.time.min(arrival_ms + CLOCK_AHEAD_MS_MAX)

@@ -1,6 +1,8 @@
 //! Documents, sinks and queries, on SQLite and on a real PostgreSQL server.
 
 #[cfg(test)]
+mod alerts;
+#[cfg(test)]
 mod cutting;
 #[cfg(test)]
 mod lagging;

@@ -8,6 +8,7 @@ use menzil_base::config::IngestRule;
 use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_documents::series::Series;
+use menzil_documents::series::correction::{CorrectionId, Run};
 
 use super::backlogs::Backlog;
 use super::saved::Saved;
@@ -54,6 +55,8 @@ pub(super) struct History<'a> {
     /// newer than the last record.
     pending: Option<Rules>,
     no_rules: Rules,
+    /// The last correction that the snapshot includes.
+    correction: Option<&'a Run>,
     /// The id and the arrival time of the last document that was stored at the restore point.
     stored_id: u64,
     stored_at_ms: u64,
@@ -89,7 +92,7 @@ impl WriterRecords {
 }
 
 impl<'a> History<'a> {
-    pub(super) fn new(backlog: &'a Backlog, saved: &Saved) -> Self {
+    pub(super) fn new(backlog: &'a Backlog, saved: &'a Saved) -> Self {
         let writer = &backlog.writer;
         let snapshot = backlog.snapshot(saved);
         let parse = |rules: &[IngestRule]| Rules::new(rules, &backlog.key.collection);
@@ -133,6 +136,7 @@ impl<'a> History<'a> {
                 .collect(),
             pending: pending.map(|change| parse(&change.rules)),
             no_rules: parse(&[]),
+            correction: snapshot.and_then(|snapshot| snapshot.correction.as_deref()),
             stored_id: snapshot.map_or(0, |snapshot| snapshot.last_id),
             stored_at_ms: 0,
             waiting_documents: 0,
@@ -202,14 +206,40 @@ impl<'a> History<'a> {
         }
     }
 
+    /// Whether the snapshot includes a correction that ended after the restore point.
+    pub(super) fn has_later_correction(&self) -> bool {
+        self.writer.records.iter().any(|record| {
+            let applied = &record.applied;
+            !record.precedes_restore_point
+                && applied.previous.is_some()
+                && applied.correction.is_some()
+                && self
+                    .correction
+                    .is_some_and(|run| applied.correction_id <= run.correction.id)
+        })
+    }
+
     /// Counts and deletes documents as the server did up to the restore point. Call it when the
     /// collection has all its documents and the snapshot's series.
     pub(super) fn repeat(&self, series: Series<'_>, precedes_snapshot: bool) -> Result<(), Error> {
+        let mut correction_id = CorrectionId::default();
+        if let Some(run) = self.correction {
+            series.store_correction(run)?;
+            correction_id = run.correction.id;
+        }
         let mut count = 0;
         let mut time_ms = self.stored_at_ms;
         let records = self.writer.records.iter().zip(&self.recorded);
         for (record, rules) in records.take_while(|(record, _)| record.precedes_restore_point) {
-            if !record.follows_loss {
+            if record.follows_loss {
+                correction_id = record.applied.correction_id;
+            } else if record.applied.correction_id >= correction_id {
+                if let Some(correction) = &record.applied.correction
+                    && correction.id > correction_id
+                {
+                    series.repeat_correction(correction)?;
+                    correction_id = correction.id;
+                }
                 series.repeat_counting(&record.applied.progress)?;
                 // Without retention, a missing document was lost to damage, and is restored.
                 let ended = self.recorded_rules(count, record.applied.time_ms);
@@ -242,6 +272,7 @@ impl<'a> History<'a> {
         let cutoffs = rules.rollup_cutoffs(time_ms);
         if let Some(settings) = rules.series_settings() {
             series.configure(&settings)?;
+            series.define_alerts(&rules.alerts(), 0, time_ms.cast_signed())?;
             series.count_all(self.stored_id, cutoffs)?;
         } else if series.state()?.is_some() {
             while series.trim_rollups(cutoffs)? > 0 {}

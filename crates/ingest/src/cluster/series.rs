@@ -8,12 +8,16 @@
 //! A generation distinguishes a collection from deleted collections of the same name. It consists
 //! of the IDs of a Raft group and of a backlog, the queue that supplies the collection's messages.
 
+mod alerts;
+
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use menzil_cluster::{Members, NodeId};
 use menzil_core::BacklogView;
 use menzil_documents::Error;
+use menzil_documents::series::alerts::{AlertPage, AlertPosition, AlertState, AlertVersion};
+use menzil_documents::series::correction::Run;
 use menzil_documents::series::{Page, Position, Series, State};
 use menzil_documents::sink::{Copies, Generation};
 use menzil_model::CollectionName;
@@ -21,11 +25,12 @@ use menzil_node::feature_level;
 use serde::{Deserialize, Serialize};
 
 use super::connection::{Connection, malformed};
+use super::corrections::{self, CorrectionRequest};
 use super::followers::Followers;
 use super::{Leader, not_leader};
 
 /// A collection on the wire: its name, and the group and backlog of its generation.
-type CollectionKey = (String, u64, u64);
+pub(super) type CollectionKey = (String, u64, u64);
 
 /// A request about a member's series. It needs feature level 2.
 #[derive(Serialize, Deserialize)]
@@ -38,6 +43,11 @@ pub(super) enum SeriesRequest {
     Read(CollectionKey, Position),
     /// Stores a page of rollups on the member.
     Write(CollectionKey, Page),
+    /// Asks for the version of the member's alerts. The requests about alerts need release 0.4.
+    AlertVersion(CollectionKey),
+    ReadAlerts(CollectionKey, AlertPosition),
+    WriteAlerts(CollectionKey, AlertPage),
+    Corrections(CorrectionRequest),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -47,6 +57,10 @@ pub(super) enum SeriesReply {
     /// The member's state, and whether it needs another step.
     State(State, bool),
     Page(Option<Page>),
+    AlertVersion(AlertVersion),
+    /// A page of alerts, and the position of the next.
+    Alerts(Option<(AlertPage, Option<AlertPosition>)>),
+    Corrections(Vec<(CollectionKey, Run)>),
 }
 
 /// Sends series to one other member.
@@ -54,6 +68,8 @@ pub(super) enum SeriesReply {
 pub(super) struct Sender {
     /// Where the unfinished transfers continue.
     transfers: BTreeMap<Generation, Position>,
+    /// The version of the member's alerts in its last reply.
+    alert_versions: BTreeMap<Generation, AlertVersion>,
 }
 
 /// Executes a leader's request on this node's copies.
@@ -61,9 +77,15 @@ pub(super) fn handle_request(
     copies: &Copies,
     request: &SeriesRequest,
 ) -> Result<SeriesReply, Error> {
+    if let SeriesRequest::Corrections(request) = request {
+        return corrections::handle_request(copies, request);
+    }
     let (SeriesRequest::Follow(key, _)
     | SeriesRequest::Read(key, _)
-    | SeriesRequest::Write(key, _)) = request
+    | SeriesRequest::Write(key, _)
+    | SeriesRequest::AlertVersion(key)
+    | SeriesRequest::ReadAlerts(key, _)
+    | SeriesRequest::WriteAlerts(key, _)) = request
     else {
         return list_counted_ids(copies);
     };
@@ -76,7 +98,7 @@ pub(super) fn handle_request(
     let database = copies.database(&name, generation);
     let series = Series::new(&database, &name);
     Ok(match request {
-        SeriesRequest::List => list_counted_ids(copies)?,
+        SeriesRequest::List | SeriesRequest::Corrections(_) => return Err(malformed()),
         SeriesRequest::Follow(_, source) => {
             let (state, has_more) = series.catch_up_step(source)?;
             SeriesReply::State(state, has_more)
@@ -84,6 +106,15 @@ pub(super) fn handle_request(
         SeriesRequest::Read(_, position) => SeriesReply::Page(series.read_page(*position)?),
         // After a page, the member always needs another request.
         SeriesRequest::Write(_, page) => SeriesReply::State(series.write_page(page)?, true),
+        SeriesRequest::AlertVersion(_) => {
+            SeriesReply::AlertVersion(alerts::version_of(series.state()?.as_ref()))
+        }
+        SeriesRequest::ReadAlerts(_, position) => {
+            SeriesReply::Alerts(series.read_alert_page(*position)?)
+        }
+        SeriesRequest::WriteAlerts(_, page) => {
+            SeriesReply::State(series.write_alert_page(page)?, true)
+        }
     })
 }
 
@@ -141,7 +172,7 @@ impl Sender {
         let database = copies.database(name, generation);
         let key = collection_key(name, generation);
         let series = Series::new(&database, name);
-        let request = if let Some(position) = self.transfers.remove(&generation) {
+        let (own_alerts, request) = if let Some(position) = self.transfers.remove(&generation) {
             let page = series.read_page(position)?.ok_or_else(not_leader)?;
             if let Some(next) = page.next {
                 self.transfers.insert(generation, next);
@@ -149,16 +180,27 @@ impl Sender {
             if page.is_redundant() {
                 return Ok(true);
             }
-            SeriesRequest::Write(key, page)
+            (
+                page.source().alerts().cloned(),
+                SeriesRequest::Write(key, page),
+            )
         } else if let Some(state) = series.state()? {
-            SeriesRequest::Follow(key, state)
+            (state.alerts().cloned(), SeriesRequest::Follow(key, state))
         } else {
             return Ok(false);
         };
 
+        if !leader.is_aligned(connection.peer, generation) {
+            return Ok(true);
+        }
+        if self.needs_alerts(own_alerts.as_ref(), generation) {
+            alerts::send(series, connection, &collection_key(name, generation))?;
+        }
         let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
         };
+        self.alert_versions
+            .insert(generation, alerts::version_of(Some(&state)));
         // The member first finishes its deletions, because a transfer only adds and replaces rows.
         if state.has_gap && !has_more {
             self.transfers
@@ -175,7 +217,12 @@ impl Sender {
         drop(followers);
         // A change of voters may have been waiting for this member's progress.
         leader.approve_voters();
-        Ok(has_more || state.has_gap)
+        Ok(has_more || state.has_gap || self.needs_alerts(own_alerts.as_ref(), generation))
+    }
+
+    fn needs_alerts(&self, own: Option<&AlertState>, generation: Generation) -> bool {
+        let remote = self.alert_versions.get(&generation);
+        own.is_some_and(|own| remote.is_none_or(|remote| !own.is_included_in(*remote)))
     }
 }
 
@@ -207,7 +254,10 @@ impl Followers {
         highest
     }
 
-    fn counted_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
+    pub(super) fn counted_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
+        if !self.is_aligned(node, generation) {
+            return None;
+        }
         self.counted_ids.get(&node)?.get(&generation).copied()
     }
 }
@@ -256,23 +306,31 @@ impl Leader {
         let database = copies.database(name, generation);
         let series = Series::new(&database, name);
         let local = series.state()?;
-        let furthest = self
-            .followers
-            .lock()
+        let followers = self.followers.lock();
+        let members: Vec<_> = followers
             .counted_ids
-            .iter()
-            .filter_map(|(node, counted_ids)| Some((*counted_ids.get(&generation)?, *node)))
-            .max();
-        let Some((counted_id, source_node)) = furthest else {
+            .keys()
+            .filter_map(|node| Some((followers.counted_id(*node, generation)?, *node)))
+            .collect();
+        drop(followers);
+        let Some(&(counted_id, source_node)) = members.iter().max() else {
             return Ok(());
         };
+        let may_lack_alerts = local
+            .as_ref()
+            .is_none_or(|local| local.alerts().is_some() || local.counted_id < counted_id);
+        if may_lack_alerts && self.node.has_feature_level(feature_level::RELEASE_0_4) {
+            let nodes: Vec<_> = members.iter().map(|(_, node)| *node).collect();
+            // After a failure, this node evaluates the documents that its own alerts lack.
+            let _failed = alerts::pull(self, series, &collection_key(name, generation), &nodes);
+        }
         if let Some(local) = &local {
             if local.counted_id < counted_id {
                 let position = Position::start(Some(local));
                 let mut connection = Connection::new(self, source_node);
                 // One failing member must not block a collection whose documents this node has.
                 if let Ok(page) = read_page(&mut connection, name, generation, position) {
-                    follow(series, &page.into_source(), deadline)?;
+                    follow(series, page.source(), deadline)?;
                 }
             } else if local.has_changed_limits_since(local.counted_id) {
                 follow(series, local, deadline)?;
@@ -362,6 +420,6 @@ fn not_finished() -> Error {
     Error::Unavailable("copying the series from another node: not finished yet".to_owned())
 }
 
-fn collection_key(name: &CollectionName, generation: Generation) -> CollectionKey {
+pub(super) fn collection_key(name: &CollectionName, generation: Generation) -> CollectionKey {
     (name.to_string(), generation.group, generation.backlog)
 }

@@ -190,7 +190,7 @@ def test_collection_responses_match_their_schemas(node):
     answers += [("get", at, api.get("collections/%2F")),
                 ("post", "/api/sql/{vhost}", api.post("sql/%2F", {"query": "SELECT *, NULL, 0.5 FROM c"}))]
     answers += [("get", f"/api/series/{{vhost}}/{{name}}{end}", api.get(f"series/%2F/c{end}", field="a"))
-                for end in ("", "/latest", "/fields")]
+                for end in ("", "/latest", "/fields", "/excursions")]
     reference = Reference(api)
     assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
     assert {"Collection", "FieldTable", "SeriesBucket", "SeriesValue", "SeriesField"} <= reference.seen

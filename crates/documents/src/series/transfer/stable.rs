@@ -58,5 +58,6 @@ fn page_of(table: usize, rows: Vec<(String, String, Summary)>) -> Page {
         position,
         rows,
         next: Some(position),
+        alerts: None,
     }
 }

@@ -1,0 +1,142 @@
+//! Removes deleted readings from the runs.
+//!
+//! Every copy that deletes the documents marks their runs. The writer corrects those runs when it
+//! opens the collection again, because only then are the rollups correct.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::evaluation::repeat_hidden_starts;
+use super::neighbours::{self, Lookup};
+use super::run::{Run, Span};
+use super::state::AlertState;
+use super::table::NO_END;
+use crate::Error;
+use crate::document::Row;
+use crate::series::readings;
+use crate::series::state::State;
+use crate::series::summary::Reading;
+use crate::series::tables::Tables;
+
+impl Tables<'_> {
+    /// Marks the runs whose spans have a reading of these deleted documents.
+    pub(in crate::series) fn mark_runs(
+        &mut self,
+        state: &mut State,
+        deleted: &[Row],
+    ) -> Result<(), Error> {
+        if state.alerts().is_none() {
+            return Ok(());
+        }
+        let mut alerts = self.alerts_or_create(state)?;
+        let ids: HashSet<_> = deleted.iter().map(|row| row.id.cast_signed()).collect();
+        let topics: BTreeSet<_> = deleted
+            .iter()
+            .map(|row| readings::topic(row, state))
+            .collect();
+        let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
+        let time = |row| readings::visit(row, state, &mut String::new(), &mut |_, _| {});
+        let times: BTreeSet<_> = deleted.iter().map(time).collect();
+        let condition = format!(
+            "end_time >= {} AND start_time <= {} AND topic",
+            times.first().unwrap_or(&0),
+            times.last().unwrap_or(&0)
+        );
+        let mut runs = self.read_runs(&condition, Some(&topics))?;
+        runs.retain_mut(|run| {
+            let Span {
+                first, peak, last, ..
+            } = run.span;
+            let own = [first.id, peak.id, last.id];
+            run.deleted_ids
+                .extend(own.into_iter().filter(|id| ids.contains(id)));
+            !run.deleted_ids.is_empty() && run.condition.silence_ms().is_none()
+        });
+        alerts.has_marked_runs |= !runs.is_empty();
+        state.details.alerts = Some(alerts);
+        self.save_runs(&runs)
+    }
+
+    /// Computes the spans of the marked runs from their remaining readings.
+    pub(super) fn correct_runs(
+        &mut self,
+        state: &State,
+        alerts: &mut AlertState,
+    ) -> Result<(), Error> {
+        if !std::mem::take(&mut alerts.has_marked_runs) {
+            return Ok(());
+        }
+        let condition = format!("end_time = {NO_END} OR details LIKE '%deleted_ids%'");
+        let (mut runs, marked): (Vec<_>, Vec<_>) = self
+            .read_runs(&condition, None)?
+            .into_iter()
+            .partition(|run| run.deleted_ids.is_empty());
+        let mut lookups = self.lookups(&marked)?;
+        neighbours::read(self, state, &mut lookups)?;
+
+        let revision = alerts.revision;
+        for (mut run, lookup) in marked.iter().cloned().zip(lookups) {
+            if let Some(span) = remaining_span(&run, lookup.neighbours) {
+                let definition = alerts
+                    .definitions
+                    .iter()
+                    .find(|(number, _)| *number == run.definition);
+                let is_excursion =
+                    definition.map_or(run.is_excursion, |(_, own)| span.lasts(own.for_seconds));
+                run.is_approximate |= lookup.is_incomplete;
+                run.update(span, is_excursion, alerts);
+            } else {
+                run.cancel(alerts);
+            }
+            run.deleted_ids.clear();
+            run.revision = alerts.next_revision();
+            runs.push(run);
+        }
+        repeat_hidden_starts(&mut runs, alerts, revision);
+        runs.retain(|run| run.revision > revision);
+        self.save_runs(&runs)
+    }
+
+    /// Returns a lookup of all readings of each run.
+    fn lookups<'a>(&mut self, runs: &'a [Run]) -> Result<Vec<Lookup<'a>>, Error> {
+        let topics: BTreeSet<_> = runs.iter().map(|run| run.topic.as_str()).collect();
+        let select = format!(
+            "SELECT topic, field, series FROM {} WHERE topic",
+            self.series
+        );
+        let mut numbers = HashMap::new();
+        self.db
+            .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
+                numbers.insert(
+                    (row.text(0)?.to_owned(), row.text(1)?.to_owned()),
+                    row.integer(2)?,
+                );
+                Ok(())
+            })?;
+        let lookups = runs.iter().map(|run| {
+            let field = run.field.as_deref().unwrap_or_default();
+            // No series has the number 0.
+            let number = numbers
+                .get(&(run.topic.clone(), field.to_owned()))
+                .unwrap_or(&0);
+            let mut lookup = Lookup::new(&run.topic, field, *number);
+            lookup.want_all(run.span.first.time, run.span.last.time);
+            lookup
+        });
+        Ok(lookups.collect())
+    }
+}
+
+fn remaining_span(run: &Run, mut readings: Vec<Reading>) -> Option<Span> {
+    let Span {
+        first, last, end, ..
+    } = run.span;
+    readings.extend(run.span.readings());
+    readings.retain(|reading| {
+        (first.order()..=last.order()).contains(&reading.order())
+            && run.condition.is_out_of_range(reading.value)
+            && !run.deleted_ids.contains(&reading.id)
+    });
+    readings.sort_by_key(|reading| reading.order());
+    let span = Span::find_all(&readings, run.condition).pop()?;
+    Some(Span { end, ..span })
+}

@@ -1,0 +1,90 @@
+//! The definition of an alert, as it is stored with a collection's series.
+
+use serde::{Deserialize, Serialize};
+
+use crate::document::filter_matches;
+
+/// One condition of an ingest rule's alert. An alert with two limits has two definitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// The name of the ingest rule.
+    pub rule: String,
+    /// The name of the alert.
+    pub name: String,
+    /// The field. Only a silence can have none, and then applies to a whole device.
+    pub field: Option<String>,
+    /// What raises the alert.
+    pub condition: Condition,
+    /// How long readings must be out of range.
+    pub for_seconds: u64,
+    /// An MQTT topic filter for the series, or `None` for all.
+    pub filter: Option<String>,
+    /// Whether the topics are routing keys, whose dots count as slashes.
+    pub has_routing_keys: bool,
+}
+
+/// What raises an alert.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    /// Readings above a limit.
+    Above(f64),
+    /// Readings below a limit.
+    Below(f64),
+    /// No reading arrives for this long.
+    SilentSeconds(u64),
+}
+
+// Limits come from JSON, so they are never NaN.
+impl Eq for Condition {}
+
+impl Definition {
+    pub(super) fn selects_field(&self, field: &str) -> bool {
+        self.field.as_ref().is_none_or(|own| own == field)
+    }
+
+    pub(super) fn selects_topic(&self, topic: &str) -> bool {
+        match &self.filter {
+            Some(filter) if self.has_routing_keys => {
+                filter_matches(filter, &topic.replace('.', "/"))
+            }
+            Some(filter) => filter_matches(filter, topic),
+            None => true,
+        }
+    }
+
+    /// Whether the runs of an earlier definition continue under this one.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        self.rule == earlier.rule
+            && self.name == earlier.name
+            && self.field == earlier.field
+            && self.condition == earlier.condition
+            && self.for_seconds == earlier.for_seconds
+    }
+}
+
+impl Condition {
+    /// The length of a silence in milliseconds, or `None` for a limit.
+    pub fn silence_ms(self) -> Option<i64> {
+        match self {
+            Self::SilentSeconds(seconds) => Some(seconds.saturating_mul(1000).cast_signed()),
+            Self::Above(_) | Self::Below(_) => None,
+        }
+    }
+
+    pub(super) fn is_out_of_range(self, value: f64) -> bool {
+        match self {
+            Self::Above(limit) | Self::Below(limit) => self.is_beyond(value, limit),
+            Self::SilentSeconds(_) => false,
+        }
+    }
+
+    /// Whether `value` lies further than `other` in the direction that raises the alert.
+    pub(super) fn is_beyond(self, value: f64, other: f64) -> bool {
+        match self {
+            Self::Above(_) => value > other,
+            Self::Below(_) => value < other,
+            Self::SilentSeconds(_) => false,
+        }
+    }
+}

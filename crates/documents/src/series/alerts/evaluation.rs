@@ -1,0 +1,353 @@
+//! Updates the runs of a collection with new readings, in any order of device time.
+//!
+//! A stored run is represented by the four readings of its span. They are sorted together with the
+//! new readings, and the runs are found again. Only two kinds of late reading need other stored
+//! readings, their *neighbours*: one that begins a run needs its successor, and one that splits a
+//! run needs the readings of that run.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::definition::Definition;
+use super::neighbours::{self, Lookup};
+use super::run::{Run, Span};
+use super::state::AlertState;
+use crate::Error;
+use crate::series::state::State;
+use crate::series::summary::Reading;
+use crate::series::tables::Tables;
+
+/// The number of series whose runs one statement reads.
+const SERIES_PER_SELECT: usize = 256;
+
+/// Collects the readings of the fields that have limits, and evaluates them.
+#[derive(Default)]
+pub(in crate::series) struct Evaluator {
+    /// The definitions with a limit, each with its number.
+    limits: Vec<(u64, Definition)>,
+    checked_id: i64,
+    /// Each reading has the caller's position of its series.
+    readings: Vec<(usize, Reading)>,
+    /// The positions of the series that have a reading beyond a limit.
+    out_of_range: Vec<usize>,
+}
+
+/// A series whose runs may change.
+struct Candidate<'a> {
+    topic: &'a str,
+    field: &'a str,
+    number: i64,
+    /// The new readings, sorted.
+    readings: Vec<Reading>,
+}
+
+/// The evaluation of one definition for one series.
+struct Check<'a> {
+    series: &'a Candidate<'a>,
+    number: u64,
+    definition: &'a Definition,
+    /// The stored runs that do not end before the new readings, sorted.
+    runs: Vec<Run>,
+}
+
+impl Evaluator {
+    pub(in crate::series) fn new(state: &State) -> Self {
+        let Some(alerts) = state.alerts() else {
+            return Self::default();
+        };
+        let mut limits = alerts.definitions.clone();
+        limits.retain(|(_, definition)| definition.condition.silence_ms().is_none());
+        Self {
+            limits,
+            checked_id: alerts.checked_id.cast_signed(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds a reading of the series at `position`. Call it in the order of the documents.
+    pub(in crate::series) fn add(
+        &mut self,
+        position: usize,
+        topic: &str,
+        field: &str,
+        reading: Reading,
+    ) {
+        if reading.id <= self.checked_id {
+            return;
+        }
+        let mut has_limit = false;
+        for (_, limit) in &self.limits {
+            if limit.selects_field(field) {
+                has_limit = true;
+                if limit.condition.is_out_of_range(reading.value) && limit.selects_topic(topic) {
+                    self.out_of_range.push(position);
+                    break;
+                }
+            }
+        }
+        if has_limit {
+            self.readings.push((position, reading));
+        }
+    }
+
+    /// Evaluates the collected readings. Call it after storing their series, and before adding
+    /// them to the rollups. `names` has the topic and field for each position, and `numbers` has
+    /// the series' numbers.
+    pub(in crate::series) fn flush<'a>(
+        &mut self,
+        tables: &mut Tables<'_>,
+        state: &mut State,
+        names: impl Iterator<Item = (&'a str, &'a str)>,
+        numbers: &[Option<i64>],
+    ) -> Result<(), Error> {
+        let Some(&(_, last)) = self.readings.last() else {
+            return Ok(());
+        };
+        let candidates = self.take_candidates(tables, names, numbers)?;
+        let mut checks = Vec::new();
+        for chunk in candidates.chunks(SERIES_PER_SELECT) {
+            checks.extend(self.read_checks(tables, chunk)?);
+        }
+        let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
+        neighbours::read(tables, state, &mut lookups)?;
+
+        let Some(alerts) = &mut state.details.alerts else {
+            return Ok(());
+        };
+        alerts.checked_id = last.id.cast_unsigned();
+        let revision = alerts.revision;
+        let added_runs = alerts.added_runs;
+        let mut runs = Vec::new();
+        for (check, lookup) in checks.into_iter().zip(&lookups) {
+            runs.extend(check.apply(lookup, alerts));
+        }
+        repeat_hidden_starts(&mut runs, alerts, revision);
+        runs.retain(|run| run.revision > revision);
+        tables.save_runs(&runs)?;
+        tables.trim_runs(alerts, added_runs)
+    }
+
+    /// Returns the series that have a reading out of range or may have a run, by earliest reading.
+    fn take_candidates<'a>(
+        &mut self,
+        tables: &mut Tables<'_>,
+        names: impl Iterator<Item = (&'a str, &'a str)>,
+        numbers: &[Option<i64>],
+    ) -> Result<Vec<Candidate<'a>>, Error> {
+        let readings = std::mem::take(&mut self.readings);
+        let out_of_range: BTreeSet<_> = self.out_of_range.drain(..).collect();
+        let earliest = readings
+            .iter()
+            .map(|(_, reading)| reading.capped_time())
+            .min();
+        let runs_max = readings.len().min(numbers.len());
+        let topics = topics_with_runs(tables, earliest.unwrap_or(0), runs_max)?;
+        if out_of_range.is_empty() && topics.as_ref().is_some_and(HashSet::is_empty) {
+            return Ok(Vec::new());
+        }
+
+        let mut candidates = Vec::new();
+        let mut indexes = Vec::with_capacity(numbers.len());
+        for (position, ((topic, field), number)) in names.zip(numbers).enumerate() {
+            let has_limit = self
+                .limits
+                .iter()
+                .any(|(_, limit)| limit.selects_field(field));
+            let may_have_runs = || topics.as_ref().is_none_or(|topics| topics.contains(topic));
+            if let Some(number) = *number
+                && has_limit
+                && (out_of_range.contains(&position) || may_have_runs())
+            {
+                indexes.push(Some(candidates.len()));
+                candidates.push(Candidate {
+                    topic,
+                    field,
+                    number,
+                    readings: Vec::new(),
+                });
+            } else {
+                indexes.push(None);
+            }
+        }
+        for (position, reading) in readings {
+            if let Some(&Some(index)) = indexes.get(position)
+                && let Some(candidate) = candidates.get_mut(index)
+            {
+                candidate.readings.push(reading);
+            }
+        }
+
+        candidates.retain(|candidate| !candidate.readings.is_empty());
+        for candidate in &mut candidates {
+            candidate.readings.sort_by_key(|reading| reading.order());
+        }
+        candidates.sort_by_key(Candidate::earliest);
+        Ok(candidates)
+    }
+
+    fn read_checks<'a>(
+        &'a self,
+        tables: &mut Tables<'_>,
+        candidates: &'a [Candidate<'a>],
+    ) -> Result<Vec<Check<'a>>, Error> {
+        let earliest = candidates.first().map_or(0, Candidate::earliest);
+        let topics: BTreeSet<_> = candidates.iter().map(|series| series.topic).collect();
+        let condition = format!("end_time >= {earliest} AND topic");
+        let mut stored: HashMap<String, Vec<Run>> = HashMap::new();
+        for run in tables.read_runs(&condition, Some(&Vec::from_iter(topics)))? {
+            stored.entry(run.topic.clone()).or_default().push(run);
+        }
+
+        let mut checks = Vec::new();
+        for series in candidates {
+            for (number, definition) in &self.limits {
+                if !definition.selects_field(series.field)
+                    || !definition.selects_topic(series.topic)
+                {
+                    continue;
+                }
+                let mut runs = Vec::new();
+                if let Some(stored) = stored.get_mut(series.topic) {
+                    runs.extend(stored.extract_if(.., |run| run.definition == *number));
+                }
+                runs.sort_by_key(|run| run.span.first.order());
+                let check = Check {
+                    series,
+                    number: *number,
+                    definition,
+                    runs,
+                };
+                let is_out_of_range = |reading: &Reading| check.is_out_of_range(*reading);
+                if !check.runs.is_empty() || series.readings.iter().any(is_out_of_range) {
+                    checks.push(check);
+                }
+            }
+        }
+        Ok(checks)
+    }
+}
+
+impl Candidate<'_> {
+    fn earliest(&self) -> i64 {
+        self.readings
+            .first()
+            .map_or(0, |reading| reading.capped_time())
+    }
+}
+
+impl<'a> Check<'a> {
+    fn is_out_of_range(&self, reading: Reading) -> bool {
+        self.definition.condition.is_out_of_range(reading.value)
+    }
+
+    /// Returns the stored span that contains a reading's time.
+    fn span_at(&self, reading: Reading) -> Option<&Span> {
+        let count = self
+            .runs
+            .partition_point(|run| !run.span.first.supersedes(reading));
+        let span = &self.runs.get(count.checked_sub(1)?)?.span;
+        span.end
+            .is_none_or(|end| end.supersedes(reading))
+            .then_some(span)
+    }
+
+    /// Determines which neighbours the new readings need.
+    fn lookup(&self) -> Lookup<'a> {
+        let series = self.series;
+        let mut lookup = Lookup::new(series.topic, series.field, series.number);
+        let mut next_in_range = i64::MAX;
+        for &reading in series.readings.iter().rev() {
+            let span = self.span_at(reading);
+            if !self.is_out_of_range(reading) {
+                next_in_range = reading.time;
+                if let Some(span) = span.filter(|span| span.last.supersedes(reading)) {
+                    lookup.want_all(span.first.time, span.last.time);
+                }
+            } else if span.is_none() {
+                lookup.want_successor(reading.time, next_in_range);
+            }
+        }
+        lookup
+    }
+
+    fn find_spans(&self, neighbours: &[Reading]) -> Vec<Span> {
+        let mut readings = self.series.readings.clone();
+        readings.extend(self.runs.iter().flat_map(|run| run.span.readings()));
+        // Other neighbours that are out of range belong to earlier runs, or precede the alert.
+        readings.extend(neighbours.iter().filter(|reading| {
+            !self.is_out_of_range(**reading) || self.span_at(**reading).is_some()
+        }));
+        readings.sort_by_key(|reading| reading.order());
+        Span::find_all(&readings, self.definition.condition)
+    }
+
+    /// Returns the runs after the new readings, whether they have changed or not.
+    fn apply(self, lookup: &Lookup<'_>, alerts: &mut AlertState) -> Vec<Run> {
+        let spans = self.find_spans(&lookup.neighbours);
+        let seconds = self.definition.for_seconds;
+        let mut runs = Vec::new();
+        let mut continued = HashMap::new();
+        for run in self.runs {
+            // A run that is split continues as the last of its parts that is long enough.
+            let from = spans.partition_point(|span| run.span.first.supersedes(span.last));
+            let to = spans.partition_point(|span| !span.first.supersedes(run.span.last));
+            let index =
+                (from..to).max_by_key(|index| spans.get(*index).map(|span| span.lasts(seconds)));
+            // An interrupted transfer can leave two rows for one run.
+            if let Some(mut duplicate) = continued.insert(index.unwrap_or(from), run) {
+                duplicate.cancel(alerts);
+                runs.push(duplicate);
+            }
+        }
+
+        let revision = alerts.revision;
+        for (index, span) in spans.into_iter().enumerate() {
+            let mut run = continued.remove(&index).unwrap_or_else(|| {
+                Run::new(
+                    self.number,
+                    self.definition,
+                    self.series.topic,
+                    span,
+                    alerts,
+                )
+            });
+            run.update(span, span.lasts(seconds), alerts);
+            run.is_approximate |= lookup.is_incomplete && run.revision > revision;
+            runs.push(run);
+        }
+        runs
+    }
+}
+
+/// Returns the topics of the runs that have not ended before `time`. Returns `None` if there are
+/// more than `runs_max` of them, because a lookup for each series is then cheaper.
+fn topics_with_runs(
+    tables: &mut Tables<'_>,
+    time: i64,
+    runs_max: usize,
+) -> Result<Option<HashSet<String>>, Error> {
+    let select = format!(
+        "SELECT topic FROM {} WHERE end_time >= {time} ORDER BY end_time LIMIT {}",
+        tables.alerts_table(),
+        runs_max + 1
+    );
+    let mut topics = Vec::new();
+    tables.db.select(&select, None, &mut |row| {
+        topics.push(row.text(0)?.to_owned());
+        Ok(())
+    })?;
+    Ok((topics.len() <= runs_max).then(|| topics.into_iter().collect()))
+}
+
+/// Repeats the start of a firing excursion after the end of an earlier one of its alert and topic.
+/// A receiver would otherwise take the alert for resolved.
+pub(super) fn repeat_hidden_starts(runs: &mut [Run], alerts: &mut AlertState, revision: u64) {
+    runs.sort_by(|a, b| (&a.topic, &a.alert).cmp(&(&b.topic, &b.alert)));
+    for group in runs.chunk_by_mut(|a, b| a.topic == b.topic && a.alert == b.alert) {
+        let resolved = group.iter().map(|run| run.resolved).max().unwrap_or(0);
+        for run in group {
+            if run.is_firing() && resolved > revision.max(run.raised) {
+                run.raise(alerts);
+            }
+        }
+    }
+}

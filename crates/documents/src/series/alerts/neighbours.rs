@@ -1,0 +1,336 @@
+//! Reads the stored readings around late ones. The rollups say which documents contain them.
+//!
+//! The work of one transaction is limited. Where documents have been deleted or are beyond that
+//! limit, the last readings of the rollups are used instead.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::table::sql_list;
+use crate::Error;
+use crate::document::Row;
+use crate::series::readings;
+use crate::series::state::State;
+use crate::series::summary::{Reading, Resolution, Summary};
+use crate::series::tables::{
+    self, LATEST_COLUMNS, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST, Tables,
+};
+
+/// A longer time is looked up in coarser rollups.
+const PERIODS_MAX: i64 = 3000;
+
+/// The number of rollups and documents that may be searched.
+const SEARCHED_ROWS_MAX: i64 = 1_000_000;
+/// A search counts as at least this many rows.
+const SEARCH_ROWS_MIN: i64 = 200;
+/// A document that is parsed counts as one more row for this many of its bytes.
+const PARSED_BYTES_PER_ROW: usize = 32;
+
+const PAGE_ROWS: u64 = 8192;
+
+/// The stored readings that the evaluation of one series needs.
+pub(super) struct Lookup<'a> {
+    topic: &'a str,
+    field: &'a str,
+    series: i64,
+    /// Ranges of time in which the first reading after the start is needed.
+    successors: Vec<(i64, i64)>,
+    /// Ranges of time in which all readings are needed.
+    ranges: BTreeSet<(i64, i64)>,
+    /// The rollups whose documents are needed, with their resolution.
+    rollups: Vec<Summary>,
+    resolution: Resolution,
+    pub(super) neighbours: Vec<Reading>,
+    /// Whether some of the needed readings could not be read.
+    pub(super) is_incomplete: bool,
+}
+
+/// The readings in documents, by the topic and field of their series.
+type Found<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<Reading>>>;
+
+struct Search<'a, 'b> {
+    tables: &'a mut Tables<'b>,
+    state: &'a State,
+    rows_left: i64,
+}
+
+/// Consecutive documents, of which those of some series' topics are needed.
+struct IdRange<'a> {
+    first: i64,
+    last: i64,
+    topics: BTreeSet<&'a str>,
+}
+
+/// Fills in the neighbours of each lookup.
+pub(super) fn read(
+    tables: &mut Tables<'_>,
+    state: &State,
+    lookups: &mut [Lookup<'_>],
+) -> Result<(), Error> {
+    let mut lookups: Vec<_> = lookups
+        .iter_mut()
+        .filter(|lookup| !lookup.successors.is_empty() || !lookup.ranges.is_empty())
+        .collect();
+    if lookups.is_empty() {
+        return Ok(());
+    }
+    let mut search = Search {
+        tables,
+        state,
+        rows_left: SEARCHED_ROWS_MAX,
+    };
+    search.read_rollups(&mut lookups)?;
+
+    lookups.retain(|lookup| !lookup.rollups.is_empty());
+    let mut found = Found::new();
+    for lookup in &lookups {
+        let fields = found.entry(lookup.topic.to_owned()).or_default();
+        fields.insert(lookup.field, Vec::new());
+    }
+    // Recent documents are the most likely to matter, so they are read first.
+    for range in id_ranges(&lookups).iter().rev() {
+        search.read_documents(range, &mut found)?;
+    }
+    for readings in found.values_mut().flat_map(BTreeMap::values_mut) {
+        readings.sort_by_key(|reading| reading.time);
+    }
+    for lookup in lookups {
+        if let Some(readings) = found
+            .get(lookup.topic)
+            .and_then(|fields| fields.get(lookup.field))
+        {
+            lookup.add_documents(readings);
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) fn new(topic: &'a str, field: &'a str, series: i64) -> Self {
+        Self {
+            topic,
+            field,
+            series,
+            successors: Vec::new(),
+            ranges: BTreeSet::new(),
+            rollups: Vec::new(),
+            resolution: Resolution::Day,
+            neighbours: Vec::new(),
+            is_incomplete: false,
+        }
+    }
+
+    /// Asks for the first reading after `time`, unless it is later than `until`.
+    pub(super) fn want_successor(&mut self, time: i64, until: i64) {
+        self.successors.push((time, until));
+    }
+
+    pub(super) fn want_all(&mut self, from: i64, to: i64) {
+        self.ranges.insert((from, to));
+    }
+
+    /// Chooses the resolution, and returns the starts of the first and last period to search.
+    fn plan(&mut self, latest: Reading, state: &State) -> (i64, i64) {
+        let wanted = || self.successors.iter().chain(&self.ranges);
+        let from = wanted().map(|(from, _)| *from).min().unwrap_or(0);
+        let to = wanted().map(|(_, to)| *to).max().unwrap_or(0);
+        let to = to.min(latest.time).max(from);
+        let usable = Resolution::ALL.into_iter().find(|resolution| {
+            resolution.select(state.details.deleted_before) <= from
+                && (to - from) / resolution.milliseconds() < PERIODS_MAX
+        });
+        self.is_incomplete = usable.is_none();
+        self.resolution = usable.unwrap_or(Resolution::Day);
+        self.neighbours.push(latest);
+        (
+            self.resolution.period_start(from),
+            self.resolution.period_start(to),
+        )
+    }
+
+    /// Selects the needed rollups from those of the series, which are sorted by time.
+    fn add_rollups(&mut self, rollups: &[Summary]) {
+        let ending_by = |time: i64| rollups.partition_point(|rollup| rollup.time() <= time);
+        let starting_by = |time: i64| {
+            rollups.partition_point(|rollup| self.resolution.period_start(rollup.time()) <= time)
+        };
+        let mut indexes = BTreeSet::new();
+        for &(time, until) in &self.successors {
+            indexes.extend((ending_by(time)..starting_by(until)).next());
+        }
+        for &(from, to) in &self.ranges {
+            indexes.extend(ending_by(from - 1)..starting_by(to));
+        }
+        for rollup in indexes.into_iter().filter_map(|index| rollups.get(index)) {
+            self.neighbours.push(rollup.last);
+            if rollup.count > 1 {
+                self.rollups.push(*rollup);
+            }
+        }
+    }
+
+    /// Takes the readings of the needed rollups from those of the series, which are sorted by time.
+    fn add_documents(&mut self, readings: &[Reading]) {
+        for rollup in &self.rollups {
+            let start = self.resolution.period_start(rollup.time());
+            let from = readings.partition_point(|reading| reading.time < start);
+            let to = readings.partition_point(|reading| reading.time <= rollup.time());
+            let own = readings.get(from..to).unwrap_or_default();
+            self.is_incomplete |= (own.len() as u64) < rollup.count.cast_unsigned();
+            self.neighbours.extend(own);
+        }
+    }
+}
+
+impl Search<'_, '_> {
+    fn read_latest(&mut self, lookups: &[&mut Lookup<'_>]) -> Result<HashMap<i64, Reading>, Error> {
+        let select = format!(
+            "SELECT {LATEST_SELECT_LIST}, series FROM {} WHERE series IN ({})",
+            self.tables.series,
+            sql_list(lookups.iter().map(|lookup| lookup.series))
+        );
+        let mut latest = HashMap::new();
+        self.tables.db.select(&select, None, &mut |row| {
+            latest.insert(
+                row.integer(LATEST_COLUMNS)?,
+                tables::reading_from_row(row, 0)?,
+            );
+            Ok(())
+        })?;
+        Ok(latest)
+    }
+
+    /// Reads the rollups, with one statement for all series that need the same periods.
+    fn read_rollups(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
+        let latest = self.read_latest(lookups)?;
+        let mut groups = BTreeMap::new();
+        for lookup in lookups {
+            if let Some(latest) = latest.get(&lookup.series) {
+                let (first, last) = lookup.plan(*latest, self.state);
+                let length = lookup.resolution.milliseconds();
+                let (_, group) = groups
+                    .entry(((last - first) / length + 1, first, length))
+                    .or_insert_with(|| (lookup.resolution, Vec::new()));
+                group.push(lookup);
+            }
+        }
+
+        for ((count, first, length), (resolution, group)) in groups {
+            let rows: i64 = group.iter().map(|_| count).sum();
+            self.rows_left -= rows.max(SEARCH_ROWS_MIN);
+            let mut rollups: HashMap<i64, Vec<Summary>> = HashMap::new();
+            if self.rows_left >= 0 {
+                let select = format!(
+                    "SELECT {SUMMARY_SELECT_LIST}, series FROM {} WHERE time IN ({}) \
+                     AND series IN ({}) ORDER BY time",
+                    self.tables.rollups(resolution),
+                    sql_list((0..count).map(|index| first + index * length)),
+                    sql_list(group.iter().map(|lookup| lookup.series))
+                );
+                self.tables.db.select(&select, None, &mut |row| {
+                    let own = rollups.entry(row.integer(SUMMARY_COLUMNS)?).or_default();
+                    own.push(tables::summary_from_row(row)?);
+                    Ok(())
+                })?;
+            }
+            for lookup in group {
+                lookup.is_incomplete |= self.rows_left < 0;
+                if let Some(rollups) = rollups.get(&lookup.series) {
+                    lookup.add_rollups(rollups);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a range of documents, or as much of its end as the limit allows.
+    fn read_documents(&mut self, range: &IdRange<'_>, found: &mut Found<'_>) -> Result<(), Error> {
+        if self.rows_left <= 0 {
+            return Ok(());
+        }
+        let IdRange { first, last, .. } = range;
+        // Half of the limit is left for parsing.
+        let select = format!(
+            "SELECT count(*), coalesce(min(id) - 1, {last}) FROM (SELECT id FROM {} \
+             WHERE id BETWEEN {first} AND {last} ORDER BY id DESC LIMIT {}) AS recent",
+            self.tables.db.table(self.tables.name.as_str()),
+            self.rows_left / 2
+        );
+        let last = last.cast_unsigned();
+        let mut after = last;
+        self.tables.db.select(&select, None, &mut |row| {
+            self.rows_left -= row.integer(0)?.max(SEARCH_ROWS_MIN);
+            after = row.integer(1)?.cast_unsigned();
+            Ok(())
+        })?;
+
+        let topics = range.published_topics(self.state);
+        while after < last && self.rows_left > 0 {
+            let (rows, end) = self
+                .tables
+                .read_documents(after, last, PAGE_ROWS, Some(&topics))?;
+            for row in &rows {
+                self.rows_left -= ((row.doc.len() / PARSED_BYTES_PER_ROW) as u64).cast_signed();
+                add_readings(row, self.state, found);
+            }
+            after = end;
+        }
+        Ok(())
+    }
+}
+
+impl IdRange<'_> {
+    /// Returns the topics that the documents can have. A series' topic can end with a device.
+    fn published_topics(&self, state: &State) -> Vec<&str> {
+        let mut topics = self.topics.clone();
+        if state.has_devices() {
+            for topic in &self.topics {
+                topics.extend(
+                    topic
+                        .match_indices('/')
+                        .filter_map(|(end, _)| topic.get(..end)),
+                );
+            }
+        }
+        topics.into_iter().collect()
+    }
+}
+
+/// Returns the ids of the needed rollups' documents, as sorted and disjoint ranges.
+fn id_ranges<'a>(lookups: &[&mut Lookup<'a>]) -> Vec<IdRange<'a>> {
+    let mut rollups = Vec::new();
+    for lookup in lookups {
+        rollups.extend(lookup.rollups.iter().map(|rollup| (rollup, lookup.topic)));
+    }
+    rollups.sort_by_key(|(rollup, _)| rollup.min_id);
+    let mut ranges: Vec<IdRange<'a>> = Vec::new();
+    for (rollup, topic) in rollups {
+        match ranges.last_mut() {
+            Some(range) if rollup.min_id <= range.last => {
+                range.last = range.last.max(rollup.max_id);
+                range.topics.insert(topic);
+            }
+            Some(_) | None => ranges.push(IdRange {
+                first: rollup.min_id,
+                last: rollup.max_id,
+                topics: BTreeSet::from([topic]),
+            }),
+        }
+    }
+    ranges
+}
+
+fn add_readings(row: &Row, state: &State, found: &mut Found<'_>) {
+    let Some(fields) = found.get_mut(&*readings::topic(row, state)) else {
+        return;
+    };
+    for (wanted, readings) in fields {
+        let mut first = None;
+        let time = readings::visit(row, state, &mut String::new(), &mut |field, value| {
+            if field == *wanted {
+                first.get_or_insert(value);
+            }
+        });
+        let id = row.id.cast_signed();
+        readings.extend(first.map(|value| Reading { value, time, id }));
+    }
+}

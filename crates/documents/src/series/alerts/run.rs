@@ -1,0 +1,175 @@
+//! A run of readings that are out of range, or a device's silence.
+
+use serde::{Deserialize, Serialize};
+
+use super::definition::{Condition, Definition};
+use super::state::AlertState;
+use crate::series::summary::Reading;
+
+/// A row of the table of alerts.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub(super) id: u64,
+    /// The number of the definition, or 0 once readings no longer affect the run.
+    pub(super) definition: u64,
+    pub(super) alert: String,
+    pub(super) topic: String,
+    pub(super) field: Option<String>,
+    pub(super) condition: Condition,
+    pub(super) span: Span,
+    /// Whether the run is long enough. Shorter runs are kept, because late readings can extend them.
+    pub(super) is_excursion: bool,
+    /// Whether readings that could have changed the span were unavailable.
+    pub(super) is_approximate: bool,
+    /// The positions of the excursion's start and end in the feed, or 0.
+    pub(super) raised: u64,
+    pub(super) resolved: u64,
+    pub(super) revision: u64,
+    /// The documents of the span that have been deleted, until it is corrected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) deleted_ids: Vec<i64>,
+}
+
+/// The readings that delimit a run. Those of a silence are arrivals, and have no values.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Span {
+    pub(super) first: Reading,
+    pub(super) peak: Reading,
+    pub(super) last: Reading,
+    /// The first reading after `last`, which is in range.
+    pub(super) end: Option<Reading>,
+}
+
+impl Run {
+    /// Creates a run that is not yet an excursion. `number` identifies the definition.
+    pub(super) fn new(
+        number: u64,
+        definition: &Definition,
+        topic: &str,
+        span: Span,
+        alerts: &mut AlertState,
+    ) -> Self {
+        let id = alerts.next_revision();
+        alerts.added_runs += 1;
+        Self {
+            id,
+            definition: number,
+            alert: definition.name.clone(),
+            topic: topic.to_owned(),
+            field: definition.field.clone(),
+            condition: definition.condition,
+            span,
+            is_excursion: false,
+            is_approximate: false,
+            raised: 0,
+            resolved: 0,
+            revision: id,
+            deleted_ids: Vec::new(),
+        }
+    }
+
+    pub(super) fn is_firing(&self) -> bool {
+        self.is_excursion && self.span.end.is_none()
+    }
+
+    /// Sets the span, and adds to the feed whatever a receiver must learn of that.
+    pub(super) fn update(&mut self, span: Span, is_excursion: bool, alerts: &mut AlertState) {
+        let was_excursion = self.is_excursion;
+        if span == self.span && is_excursion == was_excursion {
+            return;
+        }
+        let is_corrected = span.first != self.span.first
+            || span.peak != self.span.peak
+            || span.end != self.span.end;
+        self.span = span;
+        self.is_excursion = is_excursion;
+
+        if is_excursion && !was_excursion {
+            self.raise(alerts);
+        }
+        let needs_end = if is_excursion {
+            span.end.is_some() && (is_corrected || !was_excursion)
+        } else {
+            was_excursion
+        };
+        if needs_end {
+            self.resolved = alerts.next_change();
+        }
+        self.revision = alerts.next_revision();
+    }
+
+    /// Adds the excursion's start to the feed.
+    pub(super) fn raise(&mut self, alerts: &mut AlertState) {
+        self.raised = alerts.next_change();
+        self.resolved = 0;
+        self.revision = self.raised;
+    }
+
+    pub(super) fn end_with(&mut self, end: Reading, alerts: &mut AlertState) {
+        let span = Span {
+            end: Some(end),
+            ..self.span
+        };
+        self.update(span, self.is_excursion, alerts);
+    }
+
+    /// Removes a run from the history. Its row remains for the feed and for other copies.
+    pub(super) fn cancel(&mut self, alerts: &mut AlertState) {
+        self.update(self.span, false, alerts);
+        self.withdraw(0, alerts);
+    }
+
+    /// Ends a run whose definition or series no longer exists.
+    pub(super) fn withdraw(&mut self, now: i64, alerts: &mut AlertState) {
+        let end = Reading {
+            time: now.max(self.span.last.time),
+            ..self.span.last
+        };
+        self.definition = 0;
+        self.end_with(end, alerts);
+    }
+}
+
+impl Span {
+    pub(super) fn new(first: Reading) -> Self {
+        Self {
+            first,
+            peak: first,
+            last: first,
+            end: None,
+        }
+    }
+
+    /// Finds the runs in sorted readings.
+    pub(super) fn find_all(readings: &[Reading], condition: Condition) -> Vec<Self> {
+        let mut spans: Vec<Self> = Vec::new();
+        for &reading in readings {
+            let open = spans.last_mut().filter(|span| span.end.is_none());
+            match (open, condition.is_out_of_range(reading.value)) {
+                (Some(span), true) => {
+                    span.last = reading;
+                    if condition.is_beyond(reading.value, span.peak.value) {
+                        span.peak = reading;
+                    }
+                }
+                (Some(span), false) => span.end = Some(reading),
+                (None, true) => spans.push(Self::new(reading)),
+                (None, false) => {}
+            }
+        }
+        spans
+    }
+
+    pub(super) fn readings(&self) -> impl Iterator<Item = Reading> {
+        [self.first, self.peak, self.last]
+            .into_iter()
+            .chain(self.end)
+    }
+
+    pub(super) fn lasts(&self, seconds: u64) -> bool {
+        let Self { first, last, .. } = self;
+        // The second difference applies if a clock that was ahead is corrected during the run.
+        let duration = (last.time - first.time).max(last.capped_time() - first.capped_time());
+        duration / 1000 >= seconds.cast_signed()
+    }
+}

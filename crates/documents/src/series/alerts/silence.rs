@@ -1,0 +1,159 @@
+//! Starts and ends the silences of devices, by the arrival times of their series.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::run::{Run, Span};
+use super::state::AlertState;
+use crate::Error;
+use crate::series::Series;
+use crate::series::summary::Reading;
+use crate::series::tables::Tables;
+
+/// A time in which the broker accepted readings, all of which the series now include.
+#[derive(Clone, Copy, Debug)]
+pub struct Coverage {
+    /// The start, in milliseconds since 1970.
+    pub from: i64,
+    /// The end.
+    pub to: i64,
+}
+
+impl Series<'_> {
+    /// Ends the silences of devices that have reported again, and the excursions of deleted series.
+    /// If `coverage` has reached the time `due`, also starts the silences that lie within it.
+    ///
+    /// Returns the new state, and the earliest time at which another silence can be due.
+    pub fn review_alerts(self, coverage: Coverage, due: i64) -> Result<(AlertState, i64), Error> {
+        let mut next_due = due;
+        let alerts = self.change_alerts(|tables, alerts, rows_max| {
+            let revision = alerts.revision;
+            let added_runs = alerts.added_runs;
+            let mut runs = tables.open_runs()?;
+            end_runs(tables, alerts, &mut runs, coverage.to)?;
+            if coverage.to >= due {
+                let (started, due) = start_silences(tables, alerts, &runs, coverage, rows_max)?;
+                runs.extend(started);
+                next_due = due;
+            }
+            runs.retain(|run| run.revision > revision);
+            tables.save_runs(&runs)?;
+            tables.trim_runs(alerts, added_runs)
+        })?;
+        Ok((alerts, next_due))
+    }
+}
+
+fn end_runs(
+    tables: &mut Tables<'_>,
+    alerts: &mut AlertState,
+    runs: &mut [Run],
+    now: i64,
+) -> Result<(), Error> {
+    if runs.is_empty() {
+        return Ok(());
+    }
+    let topics: BTreeSet<_> = runs.iter().map(|run| run.topic.as_str()).collect();
+    let select = select_arrivals(tables)? + " WHERE topic";
+    let mut arrivals: HashMap<String, Vec<(String, i64)>> = HashMap::new();
+    tables
+        .db
+        .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
+            let fields = arrivals.entry(row.text(0)?.to_owned()).or_default();
+            fields.push((row.text(1)?.to_owned(), row.integer(2)?));
+            Ok(())
+        })?;
+
+    for run in runs {
+        let fields = arrivals.get(&run.topic).into_iter().flatten();
+        let last_id = fields
+            .filter(|(field, _)| run.field.as_ref().is_none_or(|own| own == field))
+            .map(|(_, id)| *id)
+            .max();
+        let Some(id) = last_id else {
+            run.withdraw(now, alerts);
+            continue;
+        };
+        if !alerts.applies(run.definition, &run.topic) {
+            run.withdraw(now, alerts);
+        } else if run.condition.silence_ms().is_some() && id > run.span.first.id {
+            run.end_with(arrival(id), alerts);
+        }
+    }
+    Ok(())
+}
+
+/// Returns at most `rows_max` new silences, and the time at which the next one can be due.
+fn start_silences(
+    tables: &mut Tables<'_>,
+    alerts: &mut AlertState,
+    runs: &[Run],
+    coverage: Coverage,
+    rows_max: u64,
+) -> Result<(Vec<Run>, i64), Error> {
+    let firing: HashSet<_> = runs
+        .iter()
+        .filter(|run| run.is_firing())
+        .map(|run| (run.definition, run.topic.as_str()))
+        .collect();
+    let mut started = Vec::new();
+    let mut next_due = i64::MAX;
+    for (number, definition) in alerts.definitions.clone() {
+        let Some(length) = definition.condition.silence_ms() else {
+            continue;
+        };
+        // This covers the devices that are new or silent now.
+        next_due = next_due.min(coverage.to + length);
+        for (topic, id) in last_arrivals(tables, |topic, field| {
+            definition.selects_field(field) && definition.selects_topic(topic)
+        })? {
+            if firing.contains(&(number, topic.as_str())) {
+                continue;
+            }
+            let span = Span::new(arrival(id));
+            let due = span.first.time.max(coverage.from) + length;
+            if due > coverage.to || started.len() as u64 >= rows_max {
+                next_due = next_due.min(due);
+                continue;
+            }
+            let mut run = Run::new(number, &definition, &topic, span, alerts);
+            run.update(span, true, alerts);
+            started.push(run);
+        }
+    }
+    Ok((started, next_due))
+}
+
+/// Returns the id of each topic's last document that has a reading of a selected series.
+fn last_arrivals(
+    tables: &mut Tables<'_>,
+    is_selected: impl Fn(&str, &str) -> bool,
+) -> Result<HashMap<String, i64>, Error> {
+    let select = select_arrivals(tables)?;
+    let mut arrivals: HashMap<String, i64> = HashMap::new();
+    tables.db.select(&select, None, &mut |row| {
+        let topic = row.text(0)?;
+        if is_selected(topic, row.text(1)?) {
+            let last_id = arrivals.entry(topic.to_owned()).or_default();
+            *last_id = row.integer(2)?.max(*last_id);
+        }
+        Ok(())
+    })?;
+    Ok(arrivals)
+}
+
+fn select_arrivals(tables: &mut Tables<'_>) -> Result<String, Error> {
+    let id = tables.arrival_id_sql()?;
+    Ok(format!(
+        "SELECT topic, field, {id} FROM {} AS own",
+        tables.series
+    ))
+}
+
+/// The arrival of a document. Its id is that time in microseconds.
+fn arrival(id: i64) -> Reading {
+    Reading {
+        value: 0.0,
+        time: id / 1000,
+        id,
+    }
+}

@@ -1,0 +1,279 @@
+//! Alerts on readings against a model, while readings arrive in any order and alerts are copied.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_documents::document::{Row, Source};
+use menzil_documents::series::Series;
+use menzil_documents::series::alerts::{
+    AlertPosition, AlertState, Condition, Coverage, Definition, Excursion, Selection,
+};
+use menzil_documents::sink::{Cursor, Retention, Sink, Store};
+use menzil_model::CollectionName;
+use tempfile::TempDir;
+
+use crate::series::{opened, settings};
+use crate::stores::{name, test_on_both_sinks};
+
+const START: i64 = 1_798_329_600_000;
+const NOW: i64 = START + 86_400_000;
+const MINUTE: i64 = 60_000;
+
+/// A device, a time and a value.
+type Reading = (u8, i64, i32);
+
+/// The topic, start, end and peak of an excursion.
+type Outline = (String, i64, Option<i64>, Option<f64>);
+
+struct Collection {
+    sink: Arc<dyn Sink>,
+    name: CollectionName,
+    cursor: Cursor,
+}
+
+impl Collection {
+    fn new(store: &Store, condition: Condition, for_seconds: u64) -> Self {
+        let collection = Self {
+            sink: opened(store),
+            name: name("c"),
+            cursor: Cursor::default(),
+        };
+        let definition = Definition {
+            rule: "r".to_owned(),
+            name: "a".to_owned(),
+            field: Some("v".to_owned()),
+            condition,
+            for_seconds,
+            filter: None,
+            has_routing_keys: false,
+        };
+        collection.series().configure(&settings()).unwrap();
+        collection
+            .series()
+            .define_alerts(&[definition], 0, NOW)
+            .unwrap();
+        collection
+    }
+
+    fn series(&self) -> Series<'_> {
+        Series::new(self.sink.database().unwrap(), &self.name)
+    }
+
+    fn state(&self) -> AlertState {
+        self.series()
+            .state()
+            .unwrap()
+            .unwrap()
+            .alerts()
+            .unwrap()
+            .clone()
+    }
+
+    fn append(&mut self, arrival: i64, readings: &[Reading]) {
+        let arrival = arrival.cast_unsigned();
+        let from = self.cursor;
+        let mut rows = Vec::new();
+        for (device, time, value) in readings {
+            let id = (self.cursor.last_id + 1).max(arrival * 1000);
+            let topic = format!("t/{device}");
+            let payload = format!(r#"{{"v":{value},"ts":{time}}}"#);
+            rows.push(Row::new(
+                id,
+                arrival,
+                Source::Topic(topic.as_bytes()),
+                payload.as_bytes(),
+            ));
+            self.cursor = Cursor {
+                sequence: id,
+                last_id: id,
+            };
+        }
+        self.series().append(&rows, from, self.cursor).unwrap();
+        self.series()
+            .count_all(self.cursor.last_id, [0; 3])
+            .unwrap();
+    }
+
+    fn excursions(&self) -> Vec<Excursion> {
+        let all = Selection {
+            from: None,
+            ..Selection::active(usize::MAX)
+        };
+        self.series().excursions(&all).unwrap()
+    }
+
+    fn outlines(&self) -> Vec<Outline> {
+        sorted(self.excursions().into_iter().map(outline).collect())
+    }
+
+    /// Copies the alerts of `source`, and returns the number of pages.
+    fn copy_from(&self, source: &Self) -> usize {
+        let mut next = Some(AlertPosition::start(self.state().version()));
+        let mut pages = 0;
+        while let Some(position) = next {
+            let (page, following) = source.series().read_alert_page(position).unwrap().unwrap();
+            self.series().write_alert_page(&page).unwrap();
+            next = following;
+            pages += 1;
+        }
+        assert!(source.state().is_included_in(self.state().version()));
+        assert!(self.excursions() == source.excursions());
+        pages
+    }
+}
+
+fn outline(one: Excursion) -> Outline {
+    (one.topic, one.start, one.end, one.peak)
+}
+
+fn sorted(mut outlines: Vec<Outline>) -> Vec<Outline> {
+    outlines.sort_by(|a, b| a.partial_cmp(b).unwrap());
+    outlines
+}
+
+/// The excursions above 8 for five minutes, of readings in the order of their arrival.
+fn model(readings: &[Reading]) -> Vec<Outline> {
+    let mut readings = readings.to_vec();
+    readings.sort_by_key(|(device, time, _)| (*device, *time));
+    let mut outlines = Vec::new();
+    let mut runs = readings
+        .chunk_by(|a, b| a.0 == b.0 && (a.2 > 8) == (b.2 > 8))
+        .peekable();
+    while let Some(run) = runs.next() {
+        let (device, start, value) = *run.first().unwrap();
+        if value > 8 && run.last().unwrap().1 - start >= 5 * MINUTE {
+            let next = runs.peek().and_then(|run| run.first());
+            let end = next.filter(|next| next.0 == device).map(|next| next.1);
+            let peak = run.iter().map(|reading| reading.2).max().map(f64::from);
+            outlines.push((format!("t/{device}"), start, end, peak));
+        }
+    }
+    sorted(outlines)
+}
+
+/// Readings that alternate between out of range and in range.
+fn flapping(device: u8, from: i64, runs: i64) -> Vec<Reading> {
+    let pair = |run| [(device, from + 2 * run, 9), (device, from + 2 * run + 1, 4)];
+    (0..runs).flat_map(pair).collect()
+}
+
+test_on_both_sinks!(excursions_and_their_feed_are_exact_in_any_order_of_arrival);
+fn excursions_and_their_feed_are_exact_in_any_order_of_arrival(store: &Store) {
+    let seed = std::env::var("ALERTS_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("ALERTS_SEED={seed}");
+    let mut dice = fastrand::Rng::with_seed(seed);
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let mut readings = Vec::new();
+    let mut position = 0;
+    let mut told = BTreeMap::new();
+    let mut is_firing = BTreeMap::new();
+    for round in 0..120 {
+        let batch: Vec<_> = (0..dice.u8(1..20))
+            .map(|_| {
+                let lateness_max = dice.choice([2, 20, 600]).unwrap();
+                let minute = round * 3 - dice.i64(0..lateness_max);
+                (dice.u8(0..6), START + minute * MINUTE, dice.i32(4..24))
+            })
+            .collect();
+        collection.append(NOW, &batch);
+        readings.extend(batch);
+        let expected = model(&readings);
+        assert_eq!(collection.outlines(), expected, "round {round}");
+        if dice.bool() {
+            continue;
+        }
+
+        while position < collection.state().last_change {
+            let part = collection.series().alert_changes(position, 3).unwrap();
+            position = part.position;
+            for change in part.changes {
+                assert!(!change.excursion.approximate);
+                assert!(change.is_firing || told.contains_key(&change.excursion.id));
+                is_firing.insert(change.excursion.topic.clone(), change.is_firing);
+                told.insert(change.excursion.id, change.excursion);
+            }
+        }
+        for one in collection
+            .excursions()
+            .iter()
+            .filter(|one| one.end.is_some())
+        {
+            assert_eq!(told.get(&one.id), Some(one));
+        }
+        is_firing.retain(|_, is_firing| *is_firing);
+        let open = expected.iter().filter(|one| one.2.is_none());
+        assert!(is_firing.keys().eq(open.map(|one| &one.0)), "round {round}");
+    }
+}
+
+test_on_both_sinks!(an_excursion_among_deleted_documents_is_approximate);
+fn an_excursion_among_deleted_documents_is_approximate(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Below(2.0), 0);
+    collection.append(NOW, &[(1, START + 1, 4), (1, START + 2, 4), (1, NOW, 4)]);
+    let nothing = Retention {
+        documents_max: Some(0),
+        ..Retention::default()
+    };
+    collection
+        .series()
+        .trim_documents(nothing, u64::MAX)
+        .unwrap();
+    collection.append(NOW, &[(1, START, -1)]);
+    let one = collection.excursions().pop().unwrap();
+    assert_eq!((one.end, one.approximate), (Some(START + 2), true));
+}
+
+test_on_both_sinks!(a_silence_needs_its_whole_length_of_coverage);
+fn a_silence_needs_its_whole_length_of_coverage(store: &Store) {
+    let mut collection = Collection::new(store, Condition::SilentSeconds(600), 0);
+    let review = |collection: &Collection, minutes| {
+        let coverage = Coverage {
+            from: NOW + 60 * MINUTE,
+            to: NOW + minutes * MINUTE,
+        };
+        collection.series().review_alerts(coverage, 0).unwrap().1
+    };
+    collection.append(NOW, &[(1, NOW + 180 * MINUTE, 4), (2, NOW, 4)]);
+    assert_eq!(review(&collection, 61), NOW + 70 * MINUTE);
+    assert_eq!(collection.outlines(), []);
+
+    collection.append(NOW + 65 * MINUTE, &[(2, START, 4)]);
+    assert_eq!(review(&collection, 70), NOW + 75 * MINUTE);
+    assert_eq!(collection.outlines(), [("t/1".to_owned(), NOW, None, None)]);
+
+    let back = NOW + 71 * MINUTE;
+    collection.append(back, &[(1, START, 4)]);
+    review(&collection, 72);
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), NOW, Some(back), None)]
+    );
+}
+
+#[test]
+fn a_copy_gets_only_the_changes_unless_it_has_diverged() {
+    let directories = [(); 3].map(|()| TempDir::new().unwrap());
+    let [mut old, mut new, member] = directories
+        .each_ref()
+        .map(|one| Collection::new(&Store::sqlite(one.path()), Condition::Above(8.0), 0));
+    old.append(NOW, &flapping(1, START, 2100));
+    assert_eq!([new.copy_from(&old), member.copy_from(&old)], [2, 2]);
+    old.append(NOW + 1, &flapping(2, START, 3));
+    new.append(NOW + 1, &flapping(3, START, 1));
+    assert_eq!([member.copy_from(&new), old.copy_from(&new)], [1, 2]);
+}
+
+test_on_both_sinks!(retention_deletes_the_history_of_the_device_that_has_most);
+fn retention_deletes_the_history_of_the_device_that_has_most(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+    collection.append(NOW, &flapping(1, START, 1));
+    collection.append(NOW, &flapping(2, START, 100_010));
+    let early = Selection {
+        from: None,
+        to: Some(START + 24),
+        ..Selection::active(100)
+    };
+    let kept = collection.series().excursions(&early).unwrap();
+    let kept: Vec<_> = kept.iter().map(|one| (&*one.topic, one.start)).collect();
+    assert_eq!(kept, [("t/2", START + 22), ("t/1", START)]);
+}

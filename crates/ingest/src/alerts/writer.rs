@@ -1,0 +1,219 @@
+//! The part of a collection's writer that applies the definitions of alerts and detects silences.
+//!
+//! Invariant: a silence starts only if the broker has accepted readings for its whole length, and
+//! the series include every reading that arrived in that time.
+
+use std::time::{Duration, Instant};
+
+use menzil_core::Shard;
+use menzil_documents::Error;
+use menzil_documents::series::State;
+use menzil_documents::series::alerts::{AlertState, Coverage, Definition};
+use menzil_documents::sink::Cursor;
+
+use super::{AlertStatus, FeedPosition};
+use crate::writer::Target;
+
+/// The time between two reviews while documents arrive or a silence is due, and otherwise.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+const IDLE_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a review is at least this many times as long as the review.
+const PAUSE_FACTOR: u32 = 10;
+
+/// Silences are measured anew after an interruption of this fraction of the shortest one. An
+/// interruption below the minimum is ignored.
+const INTERRUPTION_DIVISOR: i64 = 10;
+const INTERRUPTION_MS_MIN: i64 = 2000;
+
+/// An alert should select a series once a document has this age, or this many have been stored.
+const FIRST_READING_MS: i64 = 60_000;
+const FIRST_READING_MESSAGES: u64 = 100;
+
+#[derive(Default)]
+pub(crate) struct AlertWriter {
+    /// The stored state, or `None` until the definitions have been applied.
+    state: Option<AlertState>,
+    /// The time in which the collection has accepted messages without a long interruption.
+    accepting: Option<Coverage>,
+    /// The number of refused and dropped messages at the last turn.
+    lost_messages: u64,
+    /// No silence can start before this time.
+    silence_due: i64,
+    next_review: Option<Instant>,
+    /// The last document at the last review.
+    reviewed_id: u64,
+    next_match: Option<Instant>,
+    /// Whether every definition has been found to select a series.
+    are_all_matched: bool,
+}
+
+impl AlertWriter {
+    /// Returns the writer for a collection that is opened again.
+    pub(crate) fn reopened(&self) -> Self {
+        Self {
+            accepting: self.accepting,
+            lost_messages: self.lost_messages,
+            ..Self::default()
+        }
+    }
+
+    /// Applies the definitions if they have changed, and stores the feed's acknowledged position.
+    pub(crate) fn configure(
+        &mut self,
+        target: &Target<'_>,
+        series: &State,
+        definitions: &[Definition],
+        cursor: Cursor,
+    ) -> Result<(), Error> {
+        let is_applied = match &self.state {
+            Some(state) => state.definitions().eq(definitions),
+            None => definitions.is_empty() && series.alerts().is_none(),
+        };
+        if !is_applied {
+            let now = target.now_ms().cast_signed();
+            if let Some(state) = target
+                .series()?
+                .define_alerts(definitions, cursor.last_id, now)?
+            {
+                self.record(target, &state);
+            }
+            self.silence_due = 0;
+            self.next_match = None;
+            self.are_all_matched = false;
+            with_status(target, |status| {
+                status.unmatched.retain(|old| definitions.contains(old))
+            });
+        }
+
+        if let Some(state) = &self.state {
+            let position = with_status(target, |status| status.position.acknowledged);
+            if position > state.acknowledged {
+                self.record(target, &target.series()?.acknowledge_alerts(position)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a stored state known to the readers of the feed and to the other members.
+    pub(crate) fn record(&mut self, target: &Target<'_>, state: &AlertState) {
+        if self.state.as_ref() == Some(state) {
+            return;
+        }
+        with_status(target, |status| {
+            let old = status.position;
+            if state.last_change < old.last {
+                status.rewinds += 1;
+            }
+            status.position = FeedPosition {
+                last: state.last_change,
+                acknowledged: state.acknowledged,
+                epoch: state.epoch.wrapping_add(status.rewinds),
+            };
+            if old.epoch == status.position.epoch {
+                status.position.acknowledged = old.acknowledged.max(state.acknowledged);
+            }
+        });
+        self.state = Some(state.clone());
+        target.start_replication();
+    }
+
+    /// Starts and ends silences. Call it in each turn. `is_counted` says whether the series include
+    /// all documents up to the cursor.
+    pub(crate) fn review(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+        is_counted: bool,
+    ) -> Result<(), Error> {
+        let mut coverage = self.track_accepting(target);
+        if !is_counted || self.definitions().next().is_none() {
+            return Ok(());
+        }
+        let began = Instant::now();
+        let is_idle = cursor.last_id == self.reviewed_id && coverage.to < self.silence_due;
+        let delay = if is_idle {
+            IDLE_REVIEW_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        if self.next_review.is_none_or(|next| began >= next + delay) {
+            coverage.to = coverage.to.min(oldest_waiting_arrival(target));
+            let (state, due) = target.series()?.review_alerts(coverage, self.silence_due)?;
+            self.record(target, &state);
+            self.silence_due = due;
+            self.reviewed_id = cursor.last_id;
+            self.next_review = Some(
+                began
+                    + REVIEW_INTERVAL
+                        .max(began.elapsed() * PAUSE_FACTOR)
+                        .min(IDLE_REVIEW_INTERVAL),
+            );
+        }
+        self.find_unmatched(target)
+    }
+
+    fn definitions(&self) -> impl Iterator<Item = &Definition> {
+        self.state.iter().flat_map(AlertState::definitions)
+    }
+
+    /// Updates and returns the time in which the collection has accepted messages. A pause of the
+    /// process and a step of the clock also count as interruptions.
+    fn track_accepting(&mut self, target: &Target<'_>) -> Coverage {
+        let now = target.now_ms().cast_signed();
+        let lost_messages = target.backlog.refused + target.backlog.dropped;
+        let is_accepting =
+            lost_messages == self.lost_messages && !target.ingest.node.alarms.has_capacity_alarm();
+        self.lost_messages = lost_messages;
+
+        let silences = self
+            .definitions()
+            .filter_map(|alert| alert.condition.silence_ms());
+        let interruption_max =
+            INTERRUPTION_MS_MIN.max(silences.min().unwrap_or(0) / INTERRUPTION_DIVISOR);
+        let accepting = self
+            .accepting
+            .get_or_insert(Coverage { from: now, to: now });
+        if is_accepting {
+            if (now - accepting.to).abs() > interruption_max {
+                accepting.from = now;
+                self.silence_due = 0;
+            }
+            accepting.to = now;
+        }
+        *accepting
+    }
+
+    fn find_unmatched(&mut self, target: &Target<'_>) -> Result<(), Error> {
+        let began = Instant::now();
+        if self.are_all_matched || self.next_match.is_some_and(|next| began < next) {
+            return Ok(());
+        }
+        let mut arrived_before = target.now_ms().cast_signed();
+        if target.backlog.stored < FIRST_READING_MESSAGES {
+            arrived_before -= FIRST_READING_MS;
+        }
+        if let Some(unmatched) = target.series()?.unmatched_alerts(arrived_before)? {
+            self.are_all_matched = unmatched.is_empty();
+            with_status(target, |status| status.unmatched = unmatched);
+        }
+        self.next_match = Some(began + IDLE_REVIEW_INTERVAL + began.elapsed() * PAUSE_FACTOR);
+        Ok(())
+    }
+}
+
+fn with_status<T>(target: &Target<'_>, change: impl FnOnce(&mut AlertStatus) -> T) -> T {
+    change(target.alerts.lock().entry(target.backlog.id).or_default())
+}
+
+/// Returns the arrival time of the oldest message that is not yet stored, or `i64::MAX`.
+fn oldest_waiting_arrival(target: &Target<'_>) -> i64 {
+    let backlogs = target.shard.inspect(Shard::backlogs);
+    let backlog = backlogs
+        .iter()
+        .find(|backlog| backlog.id == target.backlog.id);
+    // A sequence is the arrival time in microseconds.
+    backlog
+        .and_then(|backlog| backlog.head)
+        .map_or(i64::MAX, |head| head.0.cast_signed() / 1000)
+}

@@ -1,0 +1,167 @@
+"""Alerts on readings, on one node with each sink."""
+
+import datetime
+import json
+import time
+import zoneinfo
+
+from command_line import menzil
+from mqtt_node import node  # noqa: F401
+from support.alert_receiver import COLLECTION, listed, receiver  # noqa: F401
+from support.collection_files import checkpoint, positions, restore
+from support.doctor_repairs import clears
+from support.excursions import RULE, WARM, at, by_minute, excursions, reading
+from support.ingest import postgres, postgres_server, sink  # noqa: F401
+from support.polling import until
+from support.series import AT, HOUR, MINUTE, send
+
+DEAD = {"name": "dead", "silent_seconds": 3}
+
+
+def start(node, settings=None, **changes):
+    own = node(**settings or {})
+    own.api().put("ingest-rules/%2F/readings", RULE | changes)
+    return own
+
+
+def now():
+    return int(time.time()) * 1000
+
+
+def local_time(zone):
+    return datetime.datetime.now(zoneinfo.ZoneInfo(zone)).strftime("%Y-%m-%dT%H:%M:%S")
+
+
+def test_each_of_eight_fridges_gets_the_right_alert_or_none(node, sink, receiver):
+    own = start(node, sink | {"alert_url": receiver.url}, text_numbers=True, alerts=[WARM | {"for_seconds": 1}, DEAD])
+    left = now() - 15 * HOUR
+    trip = [4, *[9] * 80, 14.9, *[9] * 80, 5]
+    send(own, [reading("dead", now(), 4), reading("istanbul", local_time("Europe/Istanbul"), 4),
+               reading("reset", now(), 4), reading("van", now(), 4),
+               *(reading("van", left + 5 * MINUTE * number, value) for number, value in enumerate(trip))])
+    firing = {f"{COLLECTION}:{key}" for key in
+              ("warm:cold/warm", "warm:cold/text", "warm:cold/reset", "dead:cold/dead", "dead:cold/istanbul")}
+    van = f"{COLLECTION}:warm:cold/van"
+
+    def is_everything_reported():
+        send(own, [reading("healthy", now(), 4), reading("warm", now(), 12), reading("van", now(), 4),
+                   reading("text", now(), "14.2"), reading("reset", 946684860, 15),
+                   reading("new-york", local_time("America/New_York"), 4)])
+        on_readings = {key for key, alert in listed(own.api()).items() if alert["kind"] == "reading"}
+        told = {alert["key"] for alert in receiver.alerts(COLLECTION, "firing")}
+        ends = [alert["ended"] for alert in receiver.alerts(van, "resolved")]
+        return on_readings == firing and told >= firing | {van} and left + 810 * MINUTE in ends
+
+    until(is_everything_reported, pause=0.3)
+    warm = excursions(own.api())
+    assert [(topic, peak) for topic, _, _, peak in warm] == [
+        ("cold/reset", 15), ("cold/text", 14.2), ("cold/van", 14.9), ("cold/warm", 12)]
+    assert warm[2][1:3] == [left + 5 * MINUTE, left + 810 * MINUTE]
+    # An overloaded machine can really silence the other fridges.
+    assert all(end is None or end - begin >= 3000 for _, begin, end, _ in excursions(own.api(), "dead"))
+
+
+def test_downtime_is_no_silence_and_a_silence_survives_it(node):
+    own = start(node, alerts=[DEAD | {"silent_seconds": 2}])
+    send(own, by_minute("dead", [4]))
+    (silence,) = until(lambda: excursions(own.api(), "dead"))
+    sent = time.monotonic()
+    send(own, by_minute("alive", [4]))
+    own.kill9()
+    was_silent = time.monotonic() - sent >= 2
+    time.sleep(2)
+    started = time.monotonic()
+    own.start()
+    until(lambda: excursions(own.api(), "dead", topic="cold/alive"))
+    assert was_silent or time.monotonic() - started >= 2
+    assert excursions(own.api(), "dead", topic="cold/dead") == [silence]
+    send(own, by_minute("dead", [4], first=-60))
+    until(lambda: excursions(own.api(), "dead", topic="cold/dead")[0][2])
+
+
+def test_an_alert_applies_to_the_devices_of_its_rule_until_it_changes(node, sink):
+    own = start(node, sink, alerts=[WARM | {"below": 2}])
+    api = own.api()
+    api.put("ingest-rules/%2F/ice", RULE | {"topic": "ice", "device_field": "id", "alerts": [WARM | {"above": -15}]})
+    until(lambda: len(api.get(f"{AT}/excursions")["alerts"]) == 3)
+
+    def ice(*readings):
+        return [("ice", json.dumps({"id": device, "ts": at(minute), "celsius": value}).encode())
+                for device, minute, value in readings]
+
+    send(own, by_minute("a", [8, 8, 2, 2, 9, 4, 1, 0]) + ice((1, 7, -18), (1, 8, -18), (2, 6, -18)))
+    assert excursions(api) == [["cold/a", at(30), None, 0]]
+    send(own, ice((1, 0, -3), (1, 5, -9)))
+    assert excursions(api, to=at(30)) == [["ice/1", at(0), at(7), -3]]
+    assert excursions(api, **{"from": at(8)}) == excursions(api, limit=1) == [["cold/a", at(30), None, 0]]
+    assert excursions(api, field="other") == []
+    api.put("ingest-rules/%2F/readings", RULE)
+    until(lambda: api.get(f"{AT}/excursions", topic="cold/a")["excursions"][0].get("withdrawn"))
+
+
+def test_deleted_readings_and_series_leave_no_alert(node, sink):
+    own = start(node, sink)
+    api = own.api()
+    send(own, by_minute("a", [9, 11, 327.67, 10, 4]) + by_minute("b", [4, 327.67, 327.67]) + by_minute("c", [9, 9]))
+    assert len(excursions(api)) == 3
+
+    def correct(route, body):
+        api.post(route, body)
+        until(lambda: api.get("collections/%2F/readings/correction")["state"] == "done")
+
+    correct("collections/%2F/readings/delete", {"filter": {"celsius": 327.67}})
+    corrected = [["cold/a", at(0), at(20), 11], ["cold/c", at(0), None, 9]]
+    until(lambda: excursions(api) == corrected)
+    correct(f"{AT}/rebuild", {})
+    assert excursions(api) == corrected
+    correct(f"{AT}/delete", {"topic": "cold/c"})
+    until(lambda: excursions(api, topic="cold/c")[0][2])
+
+
+def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):
+    own = start(node)
+    send(own, by_minute("a", [9, 10, 4, 9, 12]))
+    earlier = excursions(own.api())
+    send(own, by_minute("a", [4, 9, 9], first=25))
+    later = excursions(own.api())
+    menzil("backup", tmp_path / "first", "--data-dir", own.data)
+    own.api().put("ingest-rules/%2F/readings", RULE | {"max_documents": 1})
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 1)
+    checkpoint(own)
+    menzil("backup", tmp_path / "second", "--data-dir", own.data)
+    restore(own, tmp_path / "second", "whole")
+    assert excursions(own.api()) == later
+
+    published = positions(tmp_path / "first", r"entries=backlog-\d+:\d+\(received-at=\d{13}\)")
+    restore(own, tmp_path / "first", "part", "--before", published[-3])
+    assert excursions(own.api()) == earlier
+    send(own, by_minute("a", [4, 9, 9], first=25))
+    assert excursions(own.api()) == later
+
+
+@clears("alert_field_missing")
+def test_an_alert_on_a_field_that_never_appears_is_a_finding(node):
+    own = start(node, alerts=[])
+    send(own, by_minute("a", [9] * 100))
+    assert excursions(own.api()) == []
+    own.api().put("ingest-rules/%2F/readings", RULE | {"alerts": [WARM | {"field": "celcius"}]})
+
+    def texts():
+        return [one["text"] for one in own.api().get("doctor")["findings"] if one["kind"] == "alert_field_missing"]
+
+    assert "celcius" in until(texts)[0]
+    own.api().put("ingest-rules/%2F/readings", RULE)
+    until(lambda: not texts())
+
+
+def test_an_invalid_alert_is_refused_with_its_reason(node):
+    api = node().api()
+    for alerts, reason in [
+        ([WARM, WARM], "two alerts have the name"), ([{"name": "a", "above": 8}], "specify either field"),
+        ([WARM | {"below": 9}], "exchange the two limits"), ([WARM | DEAD], "use two alerts"),
+        ([DEAD | {"silent_seconds": 0}], "from 1 to"), ([WARM | {"for_seconds": 2**60}], "from 0 to"),
+        ([WARM | {"name": "a\n"}], "control characters"), ([WARM | {"over": 8}], "over"),
+        ([WARM | {"name": str(number)} for number in range(17)], "at most 16"),
+    ]:
+        answer = api.request("PUT", "ingest-rules/%2F/readings", RULE | {"alerts": alerts})
+        assert answer.status == 400 and reason in answer.json["reason"], answer
