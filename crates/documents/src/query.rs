@@ -14,6 +14,7 @@ mod conversion;
 mod copies;
 mod date;
 mod date_format;
+mod date_part;
 mod expression;
 mod filter;
 mod geo;
@@ -21,10 +22,12 @@ mod group;
 mod json;
 mod key;
 mod keys;
+pub(crate) mod matcher;
 mod matching;
 mod operator;
 mod path;
 mod pattern;
+mod percentiles;
 mod pipeline;
 mod plan;
 mod polygon;
@@ -38,6 +41,7 @@ mod syntax;
 mod table;
 mod topic;
 mod translate;
+mod types;
 mod unwind;
 mod value;
 mod walk;
@@ -159,8 +163,7 @@ impl Query {
                 let form = format!("a pipeline, which is an array of at most {STAGES_MAX} stages");
                 syntax::operand_error("aggregate", &form)
             })?;
-        let parsed = stages.iter().map(Stage::parse).collect::<Result<_, _>>()?;
-        Ok(Self::new(parsed))
+        Stage::parse_all(stages).map(Self::new)
     }
 
     fn new(stages: Vec<Stage>) -> Self {

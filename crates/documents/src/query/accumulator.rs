@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Number;
 
+use super::percentiles::Percentiles;
 use super::sort::{self, SortValue};
+use super::syntax::unknown_name_error;
 use super::value::Value;
+use crate::Error;
 
 /// The unused capacity that a growing array or tree may have for each value.
 const SPARE_BYTES: usize = size_of::<Value>();
@@ -13,8 +16,8 @@ const SPARE_BYTES: usize = size_of::<Value>();
 /// The first node of a `BTreeSet` has room for this many values.
 const NODE_CAPACITY: usize = 11;
 
-pub(super) const NAMES: &str = "$sum, $avg, $min, $max, $first, $last, $push, $addToSet, $top, \
-                                $bottom, $stdDevPop, $stdDevSamp";
+const NAMES: &str = "$sum, $avg, $min, $max, $first, $last, $push, $addToSet, $top, \
+                     $bottom, $stdDevPop, $stdDevSamp, $median, $percentile, $count";
 
 #[derive(Clone)]
 pub(super) enum Accumulator {
@@ -31,6 +34,7 @@ pub(super) enum Accumulator {
     Top(Option<Box<Candidate>>),
     Bottom(Option<Box<Candidate>>),
     Deviation(Variance),
+    Percentiles(Percentiles),
 }
 
 /// The best value so far for `$top` or `$bottom`, with the sort values of its document.
@@ -68,9 +72,9 @@ pub(super) struct Variance {
 }
 
 impl Accumulator {
-    pub(super) fn from_name(name: &str) -> Option<Self> {
-        Some(match name {
-            "$sum" => Self::Sum(CompensatedSum::default()),
+    pub(super) fn parse(name: &str, operand: &Value) -> Result<Self, Error> {
+        Ok(match name {
+            "$sum" | "$count" => Self::Sum(CompensatedSum::default()),
             "$avg" => Self::Average(CompensatedSum::default()),
             "$min" => Self::Min(None),
             "$max" => Self::Max(None),
@@ -84,8 +88,22 @@ impl Accumulator {
                 is_sample: name == "$stdDevSamp",
                 ..Variance::default()
             }),
-            _ => return None,
+            "$median" | "$percentile" => Self::Percentiles(Percentiles::parse(name, operand)?),
+            _ => return Err(unknown_name_error("accumulator", name, NAMES)),
         })
+    }
+
+    /// The result for these values, where the accumulator is used as an expression.
+    pub(super) fn result_for(&self, values: &[Value]) -> Value {
+        let mut accumulator = self.clone();
+        for (index, value) in values.iter().enumerate() {
+            let position = GroupPosition {
+                is_first: index == 0,
+                is_last: true,
+            };
+            accumulator.add(Some(value.clone()), position, Vec::new());
+        }
+        accumulator.result()
     }
 
     /// Adds the value of one document. Only `$top` and `$bottom` use its `sort_values`.
@@ -101,6 +119,7 @@ impl Accumulator {
         match self {
             Self::Sum(total) | Self::Average(total) => total.add(&value),
             Self::Deviation(variance) => variance.add(&value),
+            Self::Percentiles(percentiles) => percentiles.add(&value),
             Self::Min(_) | Self::Max(_) if value == Value::Null => {}
             Self::Min(Some(least)) if *least <= value => {}
             Self::Max(Some(most)) if *most >= value => {}
@@ -137,6 +156,7 @@ impl Accumulator {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Sum(_) | Self::Average(_) | Self::Deviation(_) => 0,
+            Self::Percentiles(percentiles) => percentiles.bytes(),
             Self::Min(current)
             | Self::Max(current)
             | Self::First(current)
@@ -153,6 +173,7 @@ impl Accumulator {
             Self::Sum(total) => total.sum(),
             Self::Average(total) => total.average(),
             Self::Deviation(variance) => variance.deviation(),
+            Self::Percentiles(percentiles) => percentiles.result(),
             Self::Min(current)
             | Self::Max(current)
             | Self::First(current)

@@ -119,6 +119,33 @@ pub(super) fn square_root(call: Call<'_>) -> OperatorResult {
     Ok(Some(Value::from_f64(float.sqrt())))
 }
 
+pub(super) fn exponential(call: Call<'_>) -> OperatorResult {
+    let exponent = Operand::from_argument(call, 0)?.float;
+    Ok(Some(Value::from_f64(exponent.exp())))
+}
+
+/// Implements `$ln` and `$log10`.
+pub(super) fn logarithm(call: Call<'_>, function: fn(f64) -> f64) -> OperatorResult {
+    Ok(Some(Value::from_f64(function(positive_argument(call, 0)?))))
+}
+
+pub(super) fn logarithm_to_base(call: Call<'_>) -> OperatorResult {
+    let dividend = positive_argument(call, 0)?.ln();
+    let divisor = positive_argument(call, 1)?.ln();
+    if divisor == 0.0 {
+        return Err(call.argument_error(1, "a base other than 1"));
+    }
+    Ok(Some(Value::from_f64(dividend / divisor)))
+}
+
+fn positive_argument(call: Call<'_>, position: usize) -> Result<f64, Error> {
+    let float = Operand::from_argument(call, position)?.float;
+    if float <= 0.0 {
+        return Err(call.argument_error(position, "a positive number"));
+    }
+    Ok(float)
+}
+
 /// Applies a function of one argument: `on_integers` to an integer, and `on_floats` to a float.
 pub(super) fn apply_unary(
     call: Call<'_>,

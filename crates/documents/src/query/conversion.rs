@@ -1,11 +1,15 @@
-//! The conversions that an expression can apply to one value: casts, truncating and formatting a
-//! date, and finding the value's bucket for `$bucket`. Their options are parsed once per query.
+//! The conversions that an expression can apply to one value: casts, functions of a date,
+//! statistics of an array, and finding the value's bucket for `$bucket`. Their options
+//! are parsed once per query.
 
 use std::ops::RangeInclusive;
 
+use super::accumulator::Accumulator;
 use super::date::{self, Bins};
 use super::date_format::DateFormat;
+use super::date_part::DatePart;
 use super::expression::Expression;
+use super::operator::is_truthy;
 use super::syntax::{self, invalid_query, operand_error, type_error};
 use super::value::{Value, truncate};
 use crate::Error;
@@ -15,6 +19,10 @@ pub(super) enum Function {
     Int,
     Long,
     Date,
+    Text,
+    Bool,
+    Part(DatePart),
+    Accumulate(Accumulator),
     Truncate(Bins),
     Format(DateFormat),
     Bucket(Buckets),
@@ -35,9 +43,11 @@ impl Function {
             Some("int") => Ok(Self::Int),
             Some("long") => Ok(Self::Long),
             Some("date") => Ok(Self::Date),
+            Some("string") => Ok(Self::Text),
+            Some("bool") => Ok(Self::Bool),
             _ => Err(operand_error(
                 "$convert",
-                "a type in \"to\": double, int, long or date",
+                "a type in \"to\": double, int, long, date, string or bool",
             )),
         }
     }
@@ -45,6 +55,7 @@ impl Function {
     pub(super) fn apply(&self, value: &Value) -> Result<Value, Error> {
         match self {
             Self::Bucket(buckets) => buckets.lower_boundary(value),
+            Self::Accumulate(accumulator) => Ok(accumulator.result_for(value.as_list())),
             // All other functions turn null into null.
             _ if matches!(value, Value::Null) => Ok(Value::Null),
             Self::Double => cast_to_float(value).map(Value::from_f64).ok_or_else(|| {
@@ -53,6 +64,18 @@ impl Function {
             Self::Int => to_integer("$toInt", value, i32::MIN.into()..=i32::MAX.into()),
             Self::Long => to_integer("$toLong", value, i64::MIN..=i64::MAX),
             Self::Date => Ok(Value::Number(to_date("$toDate", value)?.into())),
+            Self::Text => cast_to_text(value)
+                .map(Value::Text)
+                .ok_or_else(|| type_error("$toString", "a number, a boolean or a string", value)),
+            Self::Bool => Ok(Value::Bool(is_truthy(value))),
+            Self::Part(part) => match part.of(to_date(part.operator, value)?) {
+                Some(number) => Ok(Value::Number(number.into())),
+                None => Err(type_error(
+                    part.operator,
+                    "a date in the years -9999 to 9999",
+                    value,
+                )),
+            },
             Self::Truncate(bins) => {
                 let date = to_date("$dateTrunc", value)?;
                 Ok(Value::Number(bins.bin_start(date).into()))
@@ -82,6 +105,26 @@ fn to_integer(operator: &str, value: &Value, range: RangeInclusive<i64>) -> Resu
         Some(integer) if range.contains(&integer) => Ok(Value::Number(integer.into())),
         Some(_) | None => Err(type_error(operator, "a whole number in its range", value)),
     }
+}
+
+fn cast_to_text(value: &Value) -> Option<String> {
+    match value {
+        Value::Number(number) if number.is_f64() => float_to_text(number.as_f64()?),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Text(text) => Some(text.clone()),
+        Value::Bool(flag) => Some(flag.to_string()),
+        Value::Null | Value::Object(_) | Value::Array(_) => None,
+    }
+}
+
+/// Writes a float as MongoDB does, such as `4`, `4.25`, `1e-05` or `1e+16`.
+fn float_to_text(float: f64) -> Option<String> {
+    let scientific = format!("{float:e}");
+    let (mantissa, exponent) = scientific.split_once('e')?;
+    Some(match exponent.parse::<i16>().ok()? {
+        -4..16 => float.to_string(),
+        exponent => format!("{mantissa}e{exponent:+03}"),
+    })
 }
 
 fn cast_to_float(value: &Value) -> Option<f64> {

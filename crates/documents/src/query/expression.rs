@@ -1,8 +1,10 @@
 //! Parses MongoDB's aggregation expressions. The module `scope` evaluates them.
 
+use super::accumulator::Accumulator;
 use super::conversion::Function;
 use super::date::{self, Bins};
 use super::date_format::DateFormat;
+use super::date_part::DatePart;
 use super::json::NeededFields;
 use super::operator::Operator;
 use super::path::Path;
@@ -12,7 +14,9 @@ use crate::Error;
 
 /// The operators that have their own syntax, or do not evaluate all of their arguments.
 const SPECIAL_OPERATORS: &str = "$and, $or, $cond, $switch, $ifNull, $convert, $toDouble, \
-                                 $toInt, $toLong, $toDate, $dateTrunc, $dateToString, $literal";
+                                 $toInt, $toLong, $toDate, $toString, $toBool, $sum, $avg, $min, \
+                                 $max, $stdDevPop, $stdDevSamp, $median, $percentile, $literal, \
+                                 $dateTrunc, $dateToString";
 
 pub(super) enum Expression {
     Literal(Value),
@@ -77,10 +81,7 @@ impl Expression {
 
     /// Parses the arguments of an operator. A single argument needs no array around it.
     fn parse_arguments(operand: &Value) -> Result<Vec<Self>, Error> {
-        let arguments = operand
-            .as_array()
-            .unwrap_or_else(|| std::slice::from_ref(operand));
-        arguments.iter().map(Self::parse).collect()
+        operand.as_list().iter().map(Self::parse).collect()
     }
 
     /// Parses a string that starts with `$`, which is a field path or a variable.
@@ -121,6 +122,21 @@ impl Expression {
             "$toInt" => Self::parse_cast(name, operand, Function::Int),
             "$toLong" => Self::parse_cast(name, operand, Function::Long),
             "$toDate" => Self::parse_cast(name, operand, Function::Date),
+            "$toString" => Self::parse_cast(name, operand, Function::Text),
+            "$toBool" => Self::parse_cast(name, operand, Function::Bool),
+            "$sum" | "$avg" | "$min" | "$max" | "$stdDevPop" | "$stdDevSamp" => {
+                let function = Function::Accumulate(Accumulator::parse(name, operand)?);
+                // The elements of an array count only if it is the sole argument.
+                let input = match operand.as_list() {
+                    [only] => only,
+                    _ => operand,
+                };
+                Ok(Self::parse(input)?.with_conversion(function))
+            }
+            "$median" | "$percentile" => {
+                let function = Function::Accumulate(Accumulator::parse(name, operand)?);
+                Self::parse_conversion(name, operand, "input", function)
+            }
             "$convert" => Self::parse_conversion(name, operand, "input", Function::parse(operand)?),
             "$dateTrunc" => {
                 let function = Function::Truncate(Bins::parse(operand)?);
@@ -130,13 +146,31 @@ impl Expression {
                 let function = Function::Format(DateFormat::parse(operand)?);
                 Self::parse_conversion(name, operand, "date", function)
             }
-            _ => Self::new_call(name, Self::parse_arguments(operand)?),
+            _ => match DatePart::from_name(name) {
+                Some(part) => Self::parse_date_part(part, operand),
+                None => Self::new_call(name, Self::parse_arguments(operand)?),
+            },
         }
+    }
+
+    /// Parses an operator such as `$hour`, whose operand is a date or `{date, timezone}`.
+    fn parse_date_part(mut part: DatePart, operand: &Value) -> Result<Self, Error> {
+        let name = part.operator;
+        if operand.as_object().is_none() || syntax::is_operator(operand) {
+            return Self::parse_cast(name, operand, Function::Part(part));
+        }
+        syntax::check_options(name, operand, &["date", "timezone"])?;
+        part.zone = date::parse_timezone(name, operand)?;
+        Self::parse_conversion(name, operand, "date", Function::Part(part))
     }
 
     fn new_call(name: &str, mut arguments: Vec<Self>) -> Result<Self, Error> {
         let operator = Operator::from_name(name).ok_or_else(|| {
-            let known = format!("{}, {SPECIAL_OPERATORS}", Operator::names());
+            let known = format!(
+                "{}, {SPECIAL_OPERATORS}, {}",
+                Operator::names(),
+                DatePart::names()
+            );
             unknown_name_error("expression", name, &known)
         })?;
         operator.check_argument_count(arguments.len())?;

@@ -14,6 +14,7 @@ use super::path::Path;
 use super::pattern::Pattern;
 use super::syntax::{self, invalid_query, operand_error, unknown_name_error};
 use super::topic::TopicFilter;
+use super::types;
 use super::value::Value;
 use crate::Error;
 
@@ -52,6 +53,8 @@ pub(super) enum Predicate {
     /// A comparison of a time field with an ISO string: one test for numbers, and one for strings.
     Time(Box<Self>, Box<Self>),
     Exists,
+    /// `$type`, with the names of the types that match.
+    Type(Vec<&'static str>),
     Regex(Pattern),
     Topic(TopicFilter),
     Size(u64),
@@ -317,6 +320,8 @@ impl Predicate {
             "$lt" | "$lte" => LogicTree::Leaf(compare(Ordering::Less, name == "$lte")),
             "$in" => Self::parse_in(name, operand)?,
             "$nin" => Self::parse_in(name, operand)?.negated(),
+            "$all" => Self::parse_contains_all(operand)?,
+            "$type" => LogicTree::Leaf(Self::Type(types::parse(operand)?)),
             "$exists" => match syntax::parse_flag(operand) {
                 Some(true) => LogicTree::Leaf(Self::Exists),
                 Some(false) => LogicTree::Leaf(Self::Exists).negated(),
@@ -338,7 +343,7 @@ impl Predicate {
             }
             _ => {
                 let known = "$eq, $ne, $gt, $gte, $lt, $lte, $in, $nin, $exists, $regex, $not, \
-                             $elemMatch, $size, $topic, $geoWithin, $near";
+                             $type, $all, $elemMatch, $size, $topic, $geoWithin, $near";
                 return Err(unknown_name_error("operator", name, known));
             }
         })
@@ -367,6 +372,28 @@ impl Predicate {
         values.iter_mut().for_each(Value::sort_fields);
         values.sort();
         Ok(LogicTree::Leaf(Self::In(values)))
+    }
+
+    /// Parses `$all`, whose operand has either values or `$elemMatch` conditions.
+    fn parse_contains_all(operand: &Value) -> Result<LogicTree<Self>, Error> {
+        let items = operand
+            .as_array()
+            .ok_or_else(|| operand_error("$all", "an array"))?;
+        if items.is_empty() {
+            // As in MongoDB, this matches nothing.
+            return Self::parse_in("$all", operand);
+        }
+        if !items.iter().any(syntax::is_operator) {
+            return Ok(LogicTree::All(items.iter().map(Self::equals).collect()));
+        }
+        let conditions = items.iter().map(|item| match syntax::single_field(item) {
+            Some(("$elemMatch", operand)) => Self::parse_elem_match(operand).map(LogicTree::Leaf),
+            _ => Err(operand_error(
+                "$all",
+                "only values, or only $elemMatch conditions",
+            )),
+        });
+        conditions.collect::<Result<_, _>>().map(LogicTree::All)
     }
 
     /// Parses `$elemMatch`, whose operand tests either an element itself or its fields.

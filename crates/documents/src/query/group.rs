@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use super::accumulator::{self, Accumulator, GroupPosition};
+use super::accumulator::{Accumulator, GroupPosition};
 use super::budget::{Budget, MemoryQuota};
 use super::conversion::{Buckets, Function};
 use super::expression::Expression;
 use super::json::{Document, NeededFields};
 use super::scope::Scope;
 use super::sort::{self, Sort, SortValue};
-use super::syntax::{self, operand_error, unknown_name_error};
+use super::syntax::{self, operand_error};
 use super::value::Value;
 use crate::Error;
 
@@ -83,9 +83,7 @@ impl Group {
         let value = Expression::parse_required("$bucket", operand, "groupBy")?;
         let key = value.with_conversion(Function::Bucket(Buckets::parse(operand)?));
         let Some(output) = operand.get("output") else {
-            // The default output is `{"count": {"$sum": 1}}`.
-            let sum = Value::Object(vec![("$sum".to_owned(), Value::Number(1.into()))]);
-            return Self::new(key, [("count".to_owned(), sum)].iter());
+            return Self::counting(key);
         };
         if output.get("_id").is_some() {
             return Err(operand_error("$bucket", "an output without _id"));
@@ -94,6 +92,12 @@ impl Group {
             key,
             syntax::require_object("the output of $bucket", output)?.iter(),
         )
+    }
+
+    /// Creates a group with the output `{"count": {"$sum": 1}}`.
+    pub(super) fn counting(key: Expression) -> Result<Self, Error> {
+        let sum = Value::Object(vec![("$sum".to_owned(), Value::Number(1.into()))]);
+        Self::new(key, [("count".to_owned(), sum)].iter())
     }
 
     fn new<'a>(
@@ -174,8 +178,7 @@ impl Output {
             let form = format!("one accumulator for {name:?}, such as {{\"$sum\": 1}}");
             operand_error("$group", &form)
         })?;
-        let initial = Accumulator::from_name(operator)
-            .ok_or_else(|| unknown_name_error("accumulator", operator, accumulator::NAMES))?;
+        let initial = Accumulator::parse(operator, operand)?;
         let (argument, order) = if matches!(initial, Accumulator::Top(_) | Accumulator::Bottom(_)) {
             syntax::check_options(operator, operand, &["sortBy", "output"])?;
             let keys = operand.get("sortBy").unwrap_or(&Value::Null);
@@ -184,6 +187,16 @@ impl Output {
                 Expression::parse_required(operator, operand, "output")?,
                 Some(order),
             )
+        } else if matches!(initial, Accumulator::Percentiles(_)) {
+            (
+                Expression::parse_required(operator, operand, "input")?,
+                None,
+            )
+        } else if operator == "$count" {
+            if !matches!(operand.as_object(), Some([])) {
+                return Err(operand_error(operator, "an empty object in $group"));
+            }
+            (Expression::Literal(Value::Number(1.into())), None)
         } else if operand.as_array().is_some() {
             return Err(operand_error(operator, "one expression, not an array"));
         } else {

@@ -91,7 +91,9 @@ impl KeySet {
             Predicate::Size(_) | Predicate::Element(_) | Predicate::ElementFields(_) => {
                 Some((Self::Points(Vec::new()), true))
             }
-            Predicate::Time(..) | Predicate::Exists | Predicate::Within(_) => None,
+            Predicate::Time(..) | Predicate::Exists | Predicate::Type(_) | Predicate::Within(_) => {
+                None
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use super::budget::QueryDeadline;
 use super::filter::{Condition, Filter, Predicate};
 use super::path::{Path, PathValue};
 use super::scope::Scope;
+use super::types;
 use super::value::Value;
 use crate::Error;
 
@@ -60,7 +61,8 @@ impl Predicate {
         );
         match found {
             PathValue::Missing => {
-                !matches!(self, Self::Exists) && self.accepts(&Value::Null, deadline)
+                !matches!(self, Self::Exists | Self::Type(_))
+                    && self.accepts(&Value::Null, deadline)
             }
             PathValue::Field(value @ Value::Array(items)) if !tests_whole_array => {
                 items.iter().any(|item| self.accepts(item, deadline))
@@ -92,6 +94,7 @@ impl Predicate {
                 numbers.accepts(value, deadline) || texts.accepts(value, deadline)
             }
             Self::Exists => true,
+            Self::Type(names) => names.contains(&types::name_of(value)),
             Self::Topic(filter) => value.as_str().is_some_and(|text| filter.matches(text)),
             Self::Regex(pattern) => value
                 .as_str()

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use super::arithmetic::{self, Rounding};
 use super::scope::check_size;
 use super::syntax::{operand_error, type_error};
+use super::types;
 use super::value::Value;
 use crate::Error;
 
@@ -43,6 +44,14 @@ static OPERATORS: &[Operator] = &[
     Operator::propagating_null("$mod", Arity::Two, arithmetic::remainder),
     Operator::propagating_null("$pow", Arity::Two, arithmetic::power),
     Operator::propagating_null("$sqrt", Arity::One, arithmetic::square_root),
+    Operator::propagating_null("$exp", Arity::One, arithmetic::exponential),
+    Operator::propagating_null("$ln", Arity::One, |call| {
+        arithmetic::logarithm(call, f64::ln)
+    }),
+    Operator::propagating_null("$log10", Arity::One, |call| {
+        arithmetic::logarithm(call, f64::log10)
+    }),
+    Operator::propagating_null("$log", Arity::Two, arithmetic::logarithm_to_base),
     Operator::propagating_null("$abs", Arity::One, |call| {
         arithmetic::apply_unary(call, i128::abs, f64::abs)
     }),
@@ -87,6 +96,15 @@ static OPERATORS: &[Operator] = &[
             call.argument(0),
             Value::Number(_)
         ))))
+    }),
+    Operator::new("$isArray", Arity::One, |call| {
+        Ok(Some(Value::Bool(call.argument(0).as_array().is_some())))
+    }),
+    Operator::new("$type", Arity::One, |call| {
+        let name = call
+            .argument_if_present(0)
+            .map_or("missing", types::name_of);
+        Ok(Some(Value::Text(name.to_owned())))
     }),
     Operator::new("$in", Arity::Two, contains),
     Operator::new("$size", Arity::One, |call| {

@@ -132,6 +132,17 @@ impl Projection {
         })
     }
 
+    pub(super) fn parse_unset(operand: &Value) -> Result<Self, Error> {
+        let excluded = operand
+            .as_list()
+            .iter()
+            .map(|path| Some((path.as_str()?.to_owned(), Value::Bool(false))))
+            .collect::<Option<Fields>>()
+            .filter(|fields| !fields.is_empty())
+            .ok_or_else(|| operand_error("$unset", "a path, or an array of one or more paths"))?;
+        Self::parse("$unset", &Value::Object(excluded))
+    }
+
     /// Creates the projection of `$replaceRoot` or `$replaceWith`.
     pub(super) fn replace_root(root: Expression) -> Self {
         let mut needed_fields = NeededFields::default();

@@ -27,7 +27,34 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    pub(super) fn parse(stage: &Value) -> Result<Self, Error> {
+    pub(super) fn parse_all(stages: &[Value]) -> Result<Vec<Self>, Error> {
+        let mut parsed = Vec::new();
+        for stage in stages {
+            match syntax::single_field(stage) {
+                Some(("$sortByCount", key)) => parsed.extend(Self::parse_sort_by_count(key)?),
+                _ => parsed.push(Self::parse(stage)?),
+            }
+        }
+        Ok(parsed)
+    }
+
+    fn parse_sort_by_count(key: &Value) -> Result<[Self; 2], Error> {
+        let name = "$sortByCount";
+        let is_path = key.as_str().is_some_and(|text| text.starts_with('$'));
+        if !is_path && !syntax::is_operator(key) {
+            return Err(operand_error(
+                name,
+                "a path such as \"$device\", or an operator",
+            ));
+        }
+        let order = Value::Object(vec![("count".to_owned(), Value::Number((-1).into()))]);
+        Ok([
+            Self::Group(Group::counting(Expression::parse(key)?)?),
+            Self::Sort(Sort::parse(name, &order)?),
+        ])
+    }
+
+    fn parse(stage: &Value) -> Result<Self, Error> {
         let (name, operand) = syntax::single_field(stage).ok_or_else(|| {
             let form = "to be an object with one key, such as {\"$limit\": 10}";
             operand_error("each stage of the pipeline", form)
@@ -47,6 +74,7 @@ impl Stage {
             },
             "$project" => Projection::parse(name, operand).map(Self::Project),
             "$addFields" | "$set" => Projection::parse_add_fields(name, operand).map(Self::Project),
+            "$unset" => Projection::parse_unset(operand).map(Self::Project),
             "$replaceRoot" => {
                 syntax::check_options(name, operand, &["newRoot"])?;
                 let root = Expression::parse_required(name, operand, "newRoot")?;
@@ -70,7 +98,8 @@ impl Stage {
             }
             _ => {
                 let known = "$match, $group, $bucket, $sort, $skip, $limit, $project, $addFields, \
-                             $set, $replaceRoot, $replaceWith, $unwind, $count";
+                             $set, $unset, $replaceRoot, $replaceWith, $unwind, $count, \
+                             $sortByCount";
                 Err(unknown_name_error("stage", name, known))
             }
         }

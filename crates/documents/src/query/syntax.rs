@@ -6,6 +6,8 @@ use crate::Error;
 const BODY_BYTES_MAX: usize = 1 << 20;
 const DEPTH_MAX: usize = 32;
 const REGEXES_MAX: usize = 32;
+/// Each value of an `$all` becomes a condition with its own copy of the path.
+const ALL_VALUES_MAX: usize = 1000;
 
 /// Parses a body that is an object with some of `keys`, or is empty.
 pub(super) fn parse_body(text: &str, keys: &[&str]) -> Result<Value, Error> {
@@ -27,6 +29,11 @@ pub(super) fn parse_body(text: &str, keys: &[&str]) -> Result<Value, Error> {
             "the query has more than {REGEXES_MAX} $regex operators; combine them with |"
         )));
     }
+    if count_all_values(&body) > ALL_VALUES_MAX {
+        return Err(invalid_query(format!(
+            "the query has more than {ALL_VALUES_MAX} values in $all; use fewer"
+        )));
+    }
     check_duplicates(&body)?;
     check_options("the query", &body, keys)?;
     // A top-level null is the same as a missing key.
@@ -43,6 +50,11 @@ fn count_regexes(value: &Value) -> usize {
     } else {
         nested
     }
+}
+
+fn count_all_values(value: &Value) -> usize {
+    let own = value.get("$all").map_or(0, |all| all.as_list().len());
+    own + value.children().map(count_all_values).sum::<usize>()
 }
 
 fn check_duplicates(value: &Value) -> Result<(), Error> {

@@ -65,6 +65,12 @@ impl Value {
         Some(items)
     }
 
+    /// The elements of an array, or else the value alone.
+    pub(super) fn as_list(&self) -> &[Self] {
+        self.as_array()
+            .unwrap_or_else(|| std::slice::from_ref(self))
+    }
+
     pub(super) fn as_str(&self) -> Option<&str> {
         let Self::Text(text) = self else { return None };
         Some(text)

@@ -7,6 +7,7 @@ mod mongodb;
 mod plans;
 mod properties;
 mod readings;
+mod recorded;
 mod reference;
 
 use std::ops::ControlFlow;

@@ -47,7 +47,13 @@ fn a_wrong_filter_names_its_operator() {
         (json!({"$where": "1"}), "$where"),
         (json!({"$or": []}), "$or"),
         (json!({"$and": [1]}), "$and"),
-        (json!({"a": {"$type": 1}}), "$type"),
+        (json!({"a": {"$type": "date"}}), "$type"),
+        (json!({"a": {"$all": 1}}), "$all"),
+        (json!({"a": {"$all": [{"$gt": 1}]}}), "$all"),
+        (
+            json!({"$or": vec![json!({"a": {"$all": vec![1; 501]}}); 2]}),
+            "1000 values",
+        ),
         (json!({"a": {"$gt": {"$date": "2026-01-01"}}}), "$date"),
         (json!({"a": {"$gt": 1, "b": 1}}), r#""b""#),
         (json!({"a": {"$in": 1}}), "$in"),
@@ -90,6 +96,9 @@ fn a_wrong_stage_names_itself() {
         (json!({"$project": {}}), "$project"),
         (json!({"$project": {"a": {"$subtract": [1]}}}), "$subtract"),
         (json!({"$project": {"a": "$$NOW"}}), "$$NOW"),
+        (json!({"$unset": []}), "$unset"),
+        (json!({"$sortByCount": "a"}), "$sortByCount"),
+        (json!({"$group": {"_id": 1, "n": {"$count": 1}}}), "empty"),
         (json!({"$unwind": "a"}), "$unwind"),
         (json!({"$count": "a.b"}), "$count"),
         (json!({"$group": {"n": {"$sum": 1}}}), "_id"),
@@ -277,6 +286,21 @@ fn memory_is_limited() {
     assert_invalid(run(json!(vec![double; 32])), "16 MiB");
     let deepen = json!({"$project": {["b"; 32].join("."): "$$ROOT"}});
     assert_invalid(run(json!(vec![deepen; 32])), "nested");
+}
+
+#[test]
+fn the_numbers_of_medians_count_towards_the_memory_limit() {
+    let mut group = json!({"_id": "$_id"});
+    for index in 0..1000 {
+        group[index.to_string()] = json!({"$median": {"input": "$n", "method": "approximate"}});
+    }
+    let body = json!({"pipeline": [{"$group": group}, {"$count": "groups"}]}).to_string();
+    let run = |n: Value| {
+        let documents: Vec<_> = (0..400).map(|id| json!({"_id": id, "n": n})).collect();
+        generated(&documents, "aggregate", &body)
+    };
+    assert_eq!(run(Value::Null).unwrap(), [json!({"groups": 400})]);
+    assert_invalid(run(json!(1)), "$group needs more than 32 MiB");
 }
 
 test_on_both_sinks!(a_query_ends_at_its_deadline);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::cases::{Case, Generator};
 use super::properties::{difference, load_twice, seeded_rows, seeds};
-use super::{documents, reference, stored};
+use super::{documents, recorded, reference, rows, stored};
 use crate::stores::{name, on_postgres, on_sqlite};
 
 const CASES_PER_SEED: u64 = 250;
@@ -77,6 +77,15 @@ fn both_sinks_agree_with_mongodb() {
     on_sqlite(compare);
     println!("on PostgreSQL");
     on_postgres(compare);
+}
+
+#[test]
+#[ignore = "installs MongoDB; `make soak` runs it"]
+fn the_recorded_results_agree_with_mongodb() {
+    let mut oracle = Oracle::start();
+    let rows = rows((1..).zip(recorded::recording("documents")));
+    oracle.ask("load", &json!(documents(&rows)).to_string());
+    recorded::check_cases(|body| oracle.ask("aggregate", body));
 }
 
 fn compare(store: &Store) {
