@@ -1,8 +1,9 @@
-//! The traffic of `menzil demo`: a shop over AMQP, and sensors over MQTT.
+//! The traffic of `menzil demo`: a shop over AMQP, and sensors and a cold chain over MQTT.
 //!
 //! Each client has its own thread and connection, wakes once per tick, and reconnects after any
 //! error. A client that cannot send produces nothing more, so its output buffer is bounded.
 
+mod cold_chain;
 mod sensors;
 mod service;
 mod shop;
@@ -43,10 +44,12 @@ pub fn start(amqp: SocketAddr, mqtt: SocketAddr, restore: impl Fn() + Send + Syn
         keep_running(move || drop(sensors::publish_readings(mqtt, room)));
     }
     keep_running(move || drop(sensors::receive_readings(mqtt)));
+    let mut gateway = cold_chain::Gateway::new();
+    keep_running(move || drop(gateway.publish_readings(mqtt)));
     thread::spawn(move || sensors::create_offline_session(mqtt));
 }
 
-fn keep_running(client: impl Fn() + Send + 'static) {
+fn keep_running(mut client: impl FnMut() + Send + 'static) {
     thread::spawn(move || {
         loop {
             client();

@@ -40,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const ALERT_PERCENT: u8 = 15;
 
 #[derive(Clone, Copy)]
-enum Retention {
+pub(super) enum Retention {
     Retained,
     NotRetained,
 }
@@ -92,7 +92,11 @@ pub(super) fn create_offline_session(address: SocketAddr) -> Result<(), BenchErr
     Ok(())
 }
 
-fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Link, BenchError> {
+pub(super) fn connect(
+    address: SocketAddr,
+    client_id: &str,
+    session: Session,
+) -> Result<Link, BenchError> {
     let connect = Connect {
         version: VERSION,
         client_id,
@@ -104,7 +108,7 @@ fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Lin
 }
 
 /// Sends what `produce` appends, once per interval, and discards the input.
-fn send_periodically(
+pub(super) fn send_periodically(
     mut link: Link,
     mut produce: impl FnMut(&mut Vec<u8>),
 ) -> Result<Infallible, BenchError> {
@@ -123,7 +127,7 @@ fn send_periodically(
 }
 
 /// Appends a PUBLISH with QoS 1.
-fn put_publish(
+pub(super) fn put_publish(
     out: &mut Vec<u8>,
     topic: &str,
     packet_id: u16,

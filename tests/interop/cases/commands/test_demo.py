@@ -113,7 +113,19 @@ def test_a_shovel_copies_the_stream_of_cancellations_to_another_virtual_host(dem
 def test_temperatures_are_stored_in_a_bounded_collection(api, until):
     [reading, *_] = until(lambda: api.post("collections/%2F/temperatures/find", {"filter": {"value": {"$lt": 0}}}))
     assert reading["_topic"] == "sensors/warehouse/freezer/temperature"
-    assert [rule["max_documents"] for rule in api.get("ingest-rules")] == [10000]
+    assert sorted(rule["max_documents"] for rule in api.get("ingest-rules")) == [10000, 50000]
+
+
+def test_the_cold_chain_has_a_day_of_history_and_one_warm_fridge(api, until):
+    def excursions():
+        return {(one["topic"], one["end"] is None) for one in api.get("series/%2F/cold-chain/excursions")["excursions"]}
+
+    def firing():
+        return [(one["name"], one["topic"]) for one in api.get("alerts")["alerts"] if one["kind"] == "reading"]
+
+    until(lambda: excursions() == {("cold/fridge-3/temp", True), ("cold/van-7/temp", False)}, "both excursions")
+    until(lambda: firing() == [("warm", "cold/fridge-3/temp")], "one alert")
+    assert len(api.get("series/%2F/cold-chain?field=celsius&step=1h&by=probe")) >= 4 * 24
 
 
 def test_clients_recover_from_closed_connections_and_deleted_objects(api, until):
