@@ -33,4 +33,4 @@ pub mod trial;
 pub mod trunk;
 pub mod websocket;
 
-pub use secret::{Secret, mask_uri_passwords};
+pub use secret::{Secret, is_http_url, mask_http_url, mask_uri_passwords};

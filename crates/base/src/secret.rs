@@ -33,9 +33,43 @@ impl Drop for Secret {
     }
 }
 
+/// Whether the text has the scheme `http` or `https`.
+pub fn is_http_url(text: &str) -> bool {
+    let (scheme, _) = text.trim_start().split_once(':').unwrap_or_default();
+    scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
+}
+
+/// Returns the scheme, host and port of a URL, followed by `/***` if it also has a login, a path or
+/// a query. Any of those can be a credential.
+pub fn mask_http_url(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return "***".to_owned();
+    };
+    let (authority, tail) = rest
+        .split_once(['/', '?', '#', '\\', ' '])
+        .unwrap_or((rest, ""));
+    if tail.contains('@') && authority.contains(':') {
+        // The apparent host and port may be a user and the start of an unescaped password.
+        return format!("{scheme}://***");
+    }
+    match authority.rsplit_once('@') {
+        None if tail.is_empty() => url.to_owned(),
+        None => format!("{scheme}://{authority}/***"),
+        Some((_, address)) => format!("{scheme}://{address}/***"),
+    }
+}
+
 /// Masks the passwords of a URI that is quoted in an error message: the one after the user name,
-/// and the query parameter `password`.
+/// and the query parameter `password`. An HTTP URL that was given in place of a definition is
+/// masked as by [`mask_http_url`].
 pub fn mask_uri_passwords(text: &str) -> String {
+    if let Some((before, rest)) = text.split_once('"')
+        && (before.ends_with("string ") || before.ends_with("shovels is "))
+        && let Some((url, after)) = rest.rsplit_once('"')
+        && is_http_url(url)
+    {
+        return format!("{before}\"{}\"{after}", mask_http_url(url));
+    }
     let text = mask_login_password(text).unwrap_or_else(|| text.to_owned());
     let mut parts = text.split("password=");
     let mut masked = parts.next().unwrap_or_default().to_owned();
@@ -92,6 +126,20 @@ mod tests {
             r#""x": write amqp://USER:PASSWORD@HOST"#,
         ] {
             assert_eq!(mask_uri_passwords(text), text);
+        }
+    }
+
+    #[test]
+    fn only_the_origin_of_an_http_url_is_shown() {
+        for (url, shown) in [
+            ("http://h:1/", "http://h:1/"),
+            ("https://h/a@b", "https://h/***"),
+            ("https://h?key", "https://h/***"),
+            ("https://token@h:1", "https://h:1/***"),
+            ("https://u:1/2@h", "https://***"),
+            ("https:/h/path", "***"),
+        ] {
+            assert_eq!(mask_http_url(url), shown);
         }
     }
 

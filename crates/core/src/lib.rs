@@ -122,21 +122,25 @@ pub use self::shard::{PendingPublish, PublishBlock};
 #[doc(hidden)]
 pub use self::{
     api::mqtt::{import as mqtt_import, ordered as ordered_rules, viewer},
-    api::{DeliveryRun, ReplayRefusal, TargetName, TransferError, import, resume, story},
+    api::{
+        DeadLetterError, DeliveryRun, ReplayRefusal, TargetName, TransferError, import, resume,
+        story,
+    },
     headers::death::properties_with_bcc,
     mqtt::{
         ClientDelivery, ClientInFlight, mqtt_properties_as_amqp, shared_filter_of_name,
         shared_queue_hint,
     },
     policy::{Inclusion, check_policy_level},
-    queue::{Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
+    queue::{AlertThresholds, Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
     shard::{
-        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffCopy, HandoffDecoder, HandoffExport,
-        HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits,
-        OldestEntriesView, PauseError, PublishInterceptors, QueueUser, ReceiveLimits, ReplayError,
-        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
-        ShardRules, TemporaryQueue, TransferOutcome, TransferSource, TransferTarget,
-        TransientIdentity, UnackedLimits, UnackedUsage, batch_split_fact, is_resume_fact,
+        ActionStep, DepartureReason, DryRunTotals, EventSubscriber, FullTargets, Handoff,
+        HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, ImportTarget, ImportedLine,
+        InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView, PauseError, PresenceEvent,
+        PublishInterceptors, QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry,
+        ReplayedMessage, ResumedSessionClient, RetainedLevel, ShardRules, TemporaryQueue,
+        TransferOutcome, TransferSource, TransferTarget, TransientIdentity, UnackedLimits,
+        UnackedUsage, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -1,5 +1,5 @@
 //! One end of a link: a channel on this node, on another node of its cluster or on another broker.
-//! Every kind of end takes the requests of AMQP 0-9-1.
+//! These take the requests of AMQP 0-9-1. The destination of a shovel can also be an HTTP server.
 //!
 //! A *link* is a shovel or a federation link, which consumes at its source end and publishes at its
 //! destination end. Menzil brokers give forwarded messages *identifiers*, by which a destination
@@ -7,6 +7,7 @@
 
 mod amqp091;
 mod amqp10;
+mod http;
 mod local;
 mod tunnel;
 
@@ -20,12 +21,14 @@ use menzil_node::client::MessageOrigin;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::feature_level;
+use tokio::time::Instant;
 
 use crate::cause::{CONSUMER_CANCELLED_TEXT, ErrorCause};
 use crate::leadership::MOVE_POLL_INTERVAL;
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
+pub(crate) use http::RequestFailure;
 pub(crate) use local::FOREIGN_BLOCK_TEXT;
 pub(crate) use tunnel::serve as serve_tunnels;
 
@@ -42,6 +45,7 @@ pub(crate) enum BrokerConnection {
     Tunnel(Box<tunnel::Tunnel>),
     Amqp091(Box<amqp091::Amqp091Connection>),
     Amqp10(Box<amqp10::Amqp10Connection>),
+    Http(Box<http::HttpDestination>),
 }
 
 /// The node and the user on whose behalf an end is opened.
@@ -81,6 +85,12 @@ pub(crate) enum Event {
         multiple: bool,
         is_accepted: bool,
     },
+    /// An HTTP destination has not accepted a message.
+    RequestFailed {
+        sequence: u64,
+        started_at: Instant,
+        failure: RequestFailure,
+    },
     /// The broker has returned a published message as unroutable.
     Returned(Publish),
     /// The consumer has started.
@@ -103,6 +113,7 @@ pub(crate) struct LinkError {
 
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
+const NOT_A_BROKER: &str = "an HTTP destination takes no AMQP requests";
 
 impl LinkError {
     fn new(cause: ErrorCause, text: String) -> Self {
@@ -169,6 +180,7 @@ impl BrokerConnection {
     async fn open_without_timeout(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
         Ok(match uri.protocol {
             Protocol::Local => Self::open_in_cluster(&uri.vhost, context).await?,
+            Protocol::Http => Self::Http(Box::new(http::HttpDestination::open(uri).await?)),
             Protocol::Amqp091 => Self::Amqp091(Box::new(
                 amqp091::Amqp091Connection::open(uri, context).await?,
             )),
@@ -206,7 +218,7 @@ impl BrokerConnection {
             Self::Local(end) => Some(end.cluster_name()),
             Self::Tunnel(end) => Some(end.cluster_name.clone()),
             Self::Amqp091(end) => end.channel.cluster_name().map(Name::truncated_from),
-            Self::Amqp10(_) => None,
+            Self::Amqp10(_) | Self::Http(_) => None,
         }
     }
 
@@ -216,6 +228,7 @@ impl BrokerConnection {
             Self::Local(_) | Self::Tunnel(_) => true,
             Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
             Self::Amqp10(end) => end.supports_message_ids,
+            Self::Http(_) => false,
         }
     }
 
@@ -224,7 +237,7 @@ impl BrokerConnection {
         match self {
             Self::Local(end) => Some(end.is_stream(queue)),
             Self::Tunnel(end) => Some(end.is_stream(queue)),
-            Self::Amqp091(_) | Self::Amqp10(_) => None,
+            Self::Amqp091(_) | Self::Amqp10(_) | Self::Http(_) => None,
         }
     }
 
@@ -240,6 +253,7 @@ impl BrokerConnection {
                 end.send(&request);
                 Ok(0)
             }
+            Self::Http(_) => Err(NOT_A_BROKER.into()),
         }
     }
 
@@ -252,6 +266,7 @@ impl BrokerConnection {
                 Self::Tunnel(end) => end.call_all(batch).await?,
                 Self::Amqp091(end) => end.call_all(batch).await?,
                 Self::Amqp10(end) => batch.iter().for_each(|request| end.send(request)),
+                Self::Http(_) => return Err(NOT_A_BROKER.into()),
             }
         }
         Ok(())
@@ -277,7 +292,7 @@ impl BrokerConnection {
             Self::Local(end) => end.reopen_channel().await,
             Self::Tunnel(end) => end.reopen_channel().await,
             Self::Amqp091(end) => Ok(end.channel.reopen().await?),
-            Self::Amqp10(_) => Ok(()),
+            Self::Amqp10(_) | Self::Http(_) => Ok(()),
         }
     }
 
@@ -298,10 +313,11 @@ impl BrokerConnection {
     /// Makes a request without waiting for its reply.
     pub(crate) async fn send(&mut self, request: Request) -> Result<(), LinkError> {
         match self {
-            Self::Local(end) => end.client.send(request).await?,
+            Self::Local(end) => end.send(request).await?,
             Self::Tunnel(end) => end.send(request)?,
             Self::Amqp091(end) => end.send(&request)?,
             Self::Amqp10(end) => end.send(&request),
+            Self::Http(_) => return Err(NOT_A_BROKER.into()),
         }
         Ok(())
     }
@@ -312,7 +328,7 @@ impl BrokerConnection {
         address: Option<&Name>,
     ) -> Result<(), LinkError> {
         match self {
-            Self::Local(_) | Self::Tunnel(_) => Ok(()),
+            Self::Local(_) | Self::Tunnel(_) | Self::Http(_) => Ok(()),
             Self::Amqp091(end) => end
                 .call(&Request::ConfirmSelect { nowait: false })
                 .await
@@ -333,7 +349,7 @@ impl BrokerConnection {
             Self::Tunnel(end) if node.has_feature_level(feature_level::RELEASE_0_4) => {
                 end.set_same_virtual_host(source)?;
             }
-            Self::Tunnel(_) | Self::Amqp091(_) | Self::Amqp10(_) => {}
+            Self::Tunnel(_) | Self::Amqp091(_) | Self::Amqp10(_) | Self::Http(_) => {}
         }
         Ok(())
     }
@@ -352,6 +368,7 @@ impl BrokerConnection {
                 None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
             },
             Self::Amqp10(end) => Ok(end.publish_capacity()),
+            Self::Http(_) => Ok(usize::MAX),
         }
     }
 
@@ -361,6 +378,7 @@ impl BrokerConnection {
             Self::Tunnel(end) => messages.iter().try_for_each(|message| end.publish(message)),
             Self::Amqp091(end) => messages.iter().try_for_each(|message| end.publish(message)),
             Self::Amqp10(end) => messages.iter().try_for_each(|message| end.publish(message)),
+            Self::Http(_) => Err(NOT_A_BROKER.into()),
         }
     }
 
@@ -384,6 +402,7 @@ impl BrokerConnection {
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),
             Self::Amqp10(end) if should_read => end.receive_events(events).await,
             Self::Amqp10(end) => Err(end.transport.hold().await.into()),
+            Self::Http(end) => end.receive_events(events).await,
         }
     }
 
@@ -407,7 +426,7 @@ impl BrokerConnection {
     pub(crate) async fn close(self) -> Result<(), LinkError> {
         let close = Box::pin(async {
             match self {
-                Self::Local(_) => Ok(()),
+                Self::Local(_) | Self::Http(_) => Ok(()),
                 Self::Tunnel(end) => end.close().await,
                 Self::Amqp091(end) => end.close().await,
                 Self::Amqp10(end) => end.close().await,

@@ -40,6 +40,7 @@ mod supervisor;
 mod task;
 mod upstream;
 mod uri;
+mod webhook;
 mod window;
 
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};

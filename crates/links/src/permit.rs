@@ -158,12 +158,20 @@ fn check_overrides(
     Ok(())
 }
 
-/// Checks that the user has access to the local virtual hosts and the TLS files that the URIs name.
+/// Checks that the user may use the local virtual hosts, HTTP servers and TLS files of the URIs.
 fn check_uris(creator: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), Denial> {
     if creator.is_administrator() {
         return Ok(());
     }
     local_vhosts(uris).try_for_each(|vhost| creator.check_vhost_access(vhost))?;
+    let mut webhooks = uris.iter().filter_map(|uri| uri.webhook.as_deref());
+    if let Some(webhook) = webhooks.find(|webhook| !webhook.is_listed(settings)) {
+        return Err(creator.denial(format_args!(
+            "is not an administrator, and so may not send messages to {}: add its scheme, host \
+             and port to the setting shovel_http_origins",
+            webhook.redacted
+        )));
+    }
     let restrictions = Restrictions::for_non_administrator(settings);
     let mut files = uris.iter().flat_map(Uri::tls_files);
     match files.find(|file| !restrictions.permits_path_lexically(file)) {

@@ -32,6 +32,7 @@ use crate::shovel::{self, ROUTE_KEYS, ShovelContext};
 use crate::spec::{Source, Spec};
 use crate::status::{Kind, LinkKey};
 use crate::upstream::{DownstreamContext, Upstream, parse_upstream_set};
+use crate::uri::has_http_destination;
 
 /// The error of a link begins with this while its creator lacks a right that it needs.
 const SUSPENDED: &str = "it is suspended";
@@ -490,7 +491,9 @@ fn shovel_route(value: &Value) -> Map<String, Value> {
             route.insert(key.replace('-', "_"), text.into());
         }
     }
-
+    if has_http_destination(value) {
+        route.insert("dest_protocol".to_owned(), "http".into());
+    }
     route
 }
 

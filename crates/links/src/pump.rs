@@ -11,6 +11,7 @@ mod connect;
 mod disconnect;
 mod excess;
 mod handover;
+mod http;
 mod sampling;
 mod streams;
 
@@ -42,6 +43,7 @@ use connect::open_destination;
 use excess::SharedMemoryUsage;
 pub use handover::LOCK_QUEUE_PREFIX;
 use handover::OrderCheck;
+use http::HttpFailures;
 pub(crate) use streams::KnownStreams;
 
 /// How long a link that stops waits for the confirms of what it has sent.
@@ -99,6 +101,7 @@ pub(crate) struct Forwarder {
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
+    http_failures: HttpFailures,
     throttle: Throttle,
     acked_tag: u64,
     /// How many more deliveries the link may take, if it deletes itself after a number of messages.
@@ -214,10 +217,10 @@ impl Forwarder {
 
             // After a batch was published, acknowledgements wait for the next iteration. The batch
             // is thus written first, and the destination processes it while the source delivers
-            // more.
-            let has_sent = self.window.in_flight() > before;
+            // more. An HTTP shovel does not wait, because it sends in almost every iteration.
+            let defers_acks = self.window.in_flight() > before && cx.spec.webhook().is_none();
             let has_more_acks = self
-                .acknowledge(if has_sent { 0 } else { ACK_BATCH_MAX })
+                .acknowledge(if defers_acks { 0 } else { ACK_BATCH_MAX })
                 .await?;
             let resume_at = if has_more_acks {
                 Some(Instant::now())
@@ -311,6 +314,13 @@ impl Forwarder {
             let name = Value::LongString(consumer.name.as_bytes());
             arguments.set(forwarding::ARGUMENT, name);
             streams::reset_offset_if_recreated(&self.cx, &self.queue, &mut arguments);
+            // Messages wait for an HTTP server for as long as it fails. In AMQP 1.0, this argument
+            // would become a filter.
+            if self.cx.spec.webhook().is_some()
+                && !matches!(self.source, BrokerConnection::Amqp10(_))
+            {
+                arguments.set("x-consumer-timeout", Value::I64(0));
+            }
         }
         let arguments =
             Table::new(arguments.0.into()).map_err(|_| "the consumer arguments are invalid")?;
@@ -353,8 +363,8 @@ impl Forwarder {
                     let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];
                     self.link_id = Some(forwarding::link_id(id.source, &names.map(Name::as_bytes)));
                 }
-                // Without an identifier, the number is a placeholder that is not sent.
-                let mut id_number = id.map_or(0, |id| id.number);
+                // Without an identifier, the number is used only for the idempotency key of HTTP.
+                let mut id_number = id.map_or_else(|| fastrand::u64(..), |id| id.number);
                 if is_redelivered {
                     id_number |= RESENT;
                 }
@@ -391,7 +401,10 @@ impl Forwarder {
                 }
             }
             Event::LeaderChanging => self.moving_end = Some(Side::Source),
-            Event::ConsumerStarted | Event::Confirm { .. } | Event::Returned(_) => {}
+            Event::ConsumerStarted
+            | Event::Confirm { .. }
+            | Event::RequestFailed { .. }
+            | Event::Returned(_) => {}
         }
     }
 
@@ -465,6 +478,15 @@ impl Forwarder {
             count
         };
         let (batch, ids) = self.window.take_unsent(batch_max);
+        self.throttle.record_sent(batch.len());
+        if let BrokerConnection::Http(http) = end {
+            let link = u128::from(self.link_id.unwrap_or_default());
+            for (message, id) in batch.into_iter().zip(ids) {
+                let key = link << 64 | u128::from(id & !RESENT);
+                http.post(&self.cx.link.key.name, key, message);
+            }
+            return Ok(self.window.can_send().then_some(now));
+        }
         if let Some(link) = link_id {
             let identify = Identify {
                 link,
@@ -473,7 +495,6 @@ impl Forwarder {
             };
             end.send(Request::Identify(identify)).await?;
         }
-        self.throttle.record_sent(batch.len());
         end.publish(batch).await?;
         // A local destination is always ready, so other tasks need a turn.
         tokio::task::consume_budget().await;
@@ -491,6 +512,7 @@ impl Forwarder {
                 let dropped = std::mem::take(&mut self.window.dropped);
                 if count + dropped > 0 {
                     self.backoff.reset();
+                    self.http_failures.since = None;
                     let mut status = self.cx.link.status.lock();
                     status.forwarded += count;
                     status.dropped += dropped;
@@ -498,6 +520,11 @@ impl Forwarder {
                     self.cx.link.set_state(State::Running);
                 }
             }
+            Event::RequestFailed {
+                sequence,
+                started_at,
+                failure,
+            } => self.on_request_failed(sequence, started_at, failure),
             Event::Returned(message) => {
                 let drops = self.cx.spec.destination.unroutable == UnroutableAction::Drop;
                 self.window.record_return(&message, drops);
@@ -535,6 +562,7 @@ impl Forwarder {
                 self.cx.fail_destination(&error.into());
                 None
             }
+            Refusal::Rejected if spec.webhook().is_some() => return self.schedule_http_retry(),
             // The outcomes of AMQP 1.0 do not reliably distinguish these two causes.
             Refusal::Rejected
                 if matches!(

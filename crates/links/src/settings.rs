@@ -44,6 +44,7 @@ impl StaticLink {
 
 /// Checks and returns the links of the settings. In their keys, `_` and `-` are the same.
 pub fn static_links(settings: &Settings) -> Result<Vec<StaticLink>, String> {
+    crate::webhook::check_origins(settings)?;
     let mut links: Vec<StaticLink> = Vec::new();
     for (setting, tables, is_bridge) in [
         ("shovels", &settings.shovels, false),

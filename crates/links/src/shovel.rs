@@ -11,7 +11,8 @@ use crate::spec::{
     Consumer, DeleteAfter, Destination, MessageLimit, Options, Queue, Source, Spec,
     UnroutableAction, shorten_name,
 };
-use crate::uri::{Protocol, Uri};
+use crate::uri::{Protocol, Uri, has_http_destination};
+use crate::webhook::{self, Webhook};
 
 /// The former names of keys, each with its current name.
 const OLD_NAMES: [(&str, &str); 5] = [
@@ -72,9 +73,13 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
     }
 
     let source_protocol = read_protocol(&mut keys, "src-protocol")?;
-    let destination_protocol = read_protocol(&mut keys, "dest-protocol")?;
     let source_uris = keys.take_uris("src-uri", source_protocol, "/")?;
-    let destination_uris = keys.take_uris("dest-uri", destination_protocol, "/")?;
+    let (destination_protocol, destination_uris) = if has_http_destination(value) {
+        (Protocol::Http, vec![read_http_destination(&mut keys)?])
+    } else {
+        let protocol = read_protocol(&mut keys, "dest-protocol")?;
+        (protocol, keys.take_uris("dest-uri", protocol, "/")?)
+    };
     let source = read_source(&mut keys, source_protocol, context)?;
     let consumer = read_consumer(&mut keys, context)?;
 
@@ -107,12 +112,13 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
             .take_bool("dest-add-forward-headers")?
             .then(|| ForwardingHeader::Shovel(forward_header(value, context, &destination_uris))),
         adds_timestamp: keys.take_bool("dest-add-timestamp-header")?,
-        adds_annotations: destination_protocol != Protocol::Amqp091,
+        adds_annotations: matches!(destination_protocol, Protocol::Amqp10 | Protocol::Local),
         keeps_user_id: true,
         import_into,
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
-    let options = Options::parse(&mut keys, "src-prefetch-count")?;
+    let mut options = Options::parse(&mut keys, "src-prefetch-count")?;
+    options.acks_on_publish &= destination_protocol != Protocol::Http;
 
     let ignored_keys = take_ignored_keys(&mut keys, destination_protocol)?;
     keys.finish("a shovel with these ends")?;
@@ -147,6 +153,20 @@ pub fn is_protected(value: &Value) -> bool {
     value.get("internal").and_then(parse_bool) == Some(true)
 }
 
+/// Reads the keys of an HTTP destination, and refuses those that need a broker.
+fn read_http_destination(keys: &mut DefinitionReader) -> Result<Uri, String> {
+    let error = |key: &str| format!("{key}: it does not apply to an HTTP dest-uri: remove it");
+    for key in ["dest-queue", "dest-exchange", "dest-exchange-key"] {
+        if keys.take_nonempty_name(key)?.is_some() {
+            return Err(error(key));
+        }
+    }
+    if keys.take_bool(DROP_UNROUTABLE)? {
+        return Err(error(DROP_UNROUTABLE));
+    }
+    read_webhook(keys).map(Uri::from_webhook)
+}
+
 /// Reads the exchange and the routing key to publish with. Where one is `None`, each message keeps
 /// its own.
 fn read_route(
@@ -169,6 +189,27 @@ fn read_route(
         // A queue is reached through the default exchange, with its name as the routing key.
         (Some(queue), ..) => Ok((Some(Name::empty()), Some(queue.name.clone()))),
     }
+}
+
+fn read_webhook(keys: &mut DefinitionReader) -> Result<Webhook, String> {
+    // Tools for RabbitMQ send the default protocol with every definition.
+    keys.take_choice("dest-protocol", &[("http", ()), ("amqp091", ())])?;
+    let mut webhook = keys
+        .take("dest-uri", Webhook::parse)?
+        .ok_or("dest-uri: it is required")?;
+    let headers = keys.take("dest-headers", webhook::read_headers)?;
+    webhook.headers.extend(headers.unwrap_or_default());
+    webhook.signing_key = keys.take("dest-signature-secret", webhook::read_signing_key)?;
+    webhook.ca_file = keys.take("dest-cacertfile", |path| {
+        webhook::read_text(path).map(str::to_owned)
+    })?;
+    if let Some(count) = keys.take_number("dest-concurrency", 1, 128)? {
+        webhook.concurrency = count as usize;
+    }
+    if let Some(seconds) = keys.take_number("dest-timeout", 1, 3600)? {
+        webhook.timeout = Duration::from_secs(seconds.into());
+    }
+    Ok(webhook)
 }
 
 fn read_consumer(

@@ -10,6 +10,7 @@ use menzil_model::{Name, Table};
 use crate::keys::DefinitionReader;
 use crate::rewrite::Rewrite;
 use crate::uri::{Protocol, Uri};
+use crate::webhook::Webhook;
 
 const DEFAULT_PREFETCH: u32 = 1000;
 const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -43,6 +44,11 @@ impl Spec {
                 .source_uris
                 .iter()
                 .all(|uri| uri.protocol != Protocol::Local)
+    }
+
+    /// The destination, if it is an HTTP server.
+    pub(crate) fn webhook(&self) -> Option<&Webhook> {
+        self.destination_uris.first()?.webhook.as_deref()
     }
 
     /// How long an importing shovel waits for other consumers to leave its source queue.

@@ -70,6 +70,7 @@ pub(crate) enum Side {
 
 /// Pauses that double up to a limit, with jitter.
 pub(crate) struct Backoff {
+    min: Duration,
     next: Duration,
     max: Duration,
 }
@@ -77,13 +78,20 @@ pub(crate) struct Backoff {
 impl Backoff {
     pub(crate) fn new(max: Duration) -> Self {
         Self {
+            min: BACKOFF_MIN,
             next: BACKOFF_MIN,
             max: max.max(BACKOFF_MIN),
         }
     }
 
+    /// Shortens the first pause.
+    pub(crate) fn start_at(&mut self, min: Duration) {
+        self.min = min;
+        self.reset();
+    }
+
     pub(crate) fn reset(&mut self) {
-        self.next = BACKOFF_MIN;
+        self.next = self.min;
     }
 
     /// Returns the next pause, shortened at random by up to a quarter.

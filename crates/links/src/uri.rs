@@ -5,6 +5,8 @@ mod parameters;
 
 use std::sync::Arc;
 
+use menzil_base::http_client::HttpClient;
+use menzil_base::is_http_url;
 use menzil_base::tls::LinkTls;
 use menzil_client::ConnectOptions;
 use menzil_client::raw::Restrictions as _;
@@ -12,8 +14,10 @@ use menzil_model::Name;
 use menzil_node::auth::users::GUEST;
 use menzil_parse::amqp_url::{AmqpUrl, Syntax};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
 
 use crate::restrictions::Restrictions;
+use crate::webhook::Webhook;
 
 const SYNTAX_ADVICE: &str =
     "write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker";
@@ -23,6 +27,8 @@ pub(crate) enum Protocol {
     Amqp091,
     Amqp10,
     Local,
+    /// Only the destination of a shovel has this protocol, which its URL selects.
+    Http,
 }
 
 impl Protocol {
@@ -48,7 +54,9 @@ pub(crate) struct Uri {
     pub(crate) container_id: Option<String>,
     pub(crate) idle_timeout_ms: Option<u32>,
     pub(crate) restrictions: Restrictions,
-    /// The TLS options, if the scheme is `amqps`.
+    /// The URL and the options, if the protocol is HTTP.
+    pub(crate) webhook: Option<Arc<Webhook>>,
+    /// The TLS options, if the scheme is `amqps` or the protocol is HTTP.
     tls: Option<Box<LinkTls>>,
     /// The URL for `menzil-client`, with the parameters that it reads.
     url: String,
@@ -85,6 +93,7 @@ impl Uri {
             container_id: None,
             idle_timeout_ms: None,
             restrictions: Restrictions::default(),
+            webhook: None,
             tls: url.is_tls.then(Box::default),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
@@ -112,6 +121,35 @@ impl Uri {
         // Validate the URL again, now with the parameters that were passed on to the client.
         uri.parse_options()?;
         Ok(uri)
+    }
+
+    pub(crate) fn from_webhook(webhook: Webhook) -> Self {
+        Self {
+            protocol: Protocol::Http,
+            vhost: Name::empty(),
+            redacted: webhook.redacted.clone(),
+            mechanism: "",
+            hostname: None,
+            container_id: None,
+            idle_timeout_ms: None,
+            restrictions: Restrictions::default(),
+            tls: Some(Box::new(LinkTls {
+                ca: webhook.ca_file.clone(),
+                ..LinkTls::default()
+            })),
+            webhook: Some(Arc::new(webhook)),
+            url: String::new(),
+        }
+    }
+
+    /// Returns the client for an HTTP destination. The trusted CAs are read again at each call.
+    pub(crate) async fn load_http_client(&self) -> Result<HttpClient, String> {
+        let tls = self.tls.clone().unwrap_or_default();
+        let restrictions = self.restrictions.clone();
+        let load = move || tls.config(|file| restrictions.read(file));
+        let loaded = tokio::task::spawn_blocking(load).await;
+        let config = loaded.map_err(|error| error.to_string())??;
+        Ok(HttpClient::with_proxy(Arc::unwrap_or_clone(config)))
     }
 
     /// Returns the options to connect with. The TLS files are read again at each call.
@@ -148,8 +186,19 @@ impl Uri {
 
     /// Returns the paths of the certificate and key files that the URI names.
     pub(crate) fn tls_files(&self) -> Vec<String> {
+        if let Some(webhook) = &self.webhook {
+            return webhook.ca_file.iter().cloned().collect();
+        }
         let options = ConnectOptions::new(&self.url);
         options.map(|options| options.files()).unwrap_or_default()
+    }
+}
+
+/// Whether the `dest-uri` of a shovel's definition has an HTTP URL.
+pub(crate) fn has_http_destination(definition: &Value) -> bool {
+    match definition.get("dest-uri") {
+        Some(Value::Array(uris)) => uris.iter().filter_map(Value::as_str).any(is_http_url),
+        uri => uri.and_then(Value::as_str).is_some_and(is_http_url),
     }
 }
 

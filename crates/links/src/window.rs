@@ -41,6 +41,8 @@ pub(crate) struct Window {
     /// The limit on unconfirmed publishes. It is 1 after a refusal and grows with each confirm, so
     /// that few messages overtake a refused one.
     in_flight_max: usize,
+    /// The value up to which `in_flight_max` grows.
+    concurrency: usize,
     /// The delivery tags of the last entry that has left, and of the last that was sent.
     done_tag: u64,
     sent_tag: u64,
@@ -86,11 +88,33 @@ impl Window {
             first_sequence: 1,
             in_flight: 0,
             in_flight_max: count_max,
+            concurrency: count_max,
             done_tag: 0,
             sent_tag: 0,
             refusal: None,
             dropped: 0,
         }
+    }
+
+    /// Limits the unconfirmed publishes to fewer than the prefetch count.
+    pub(crate) fn limit_concurrency(&mut self, concurrency: usize) {
+        self.concurrency = concurrency;
+        self.in_flight_max = concurrency;
+    }
+
+    /// Returns the message of an unconfirmed publish, if no earlier message is left.
+    pub(crate) fn message_if_oldest(&self, sequence: u64) -> Option<&Publish> {
+        let tag = self.tag_of(sequence)?;
+        let oldest = self.entries.front().filter(|entry| entry.tag == tag)?;
+        oldest.message.as_ref()
+    }
+
+    /// Returns the delivery tag of an unconfirmed publish.
+    pub(crate) fn tag_of(&self, sequence: u64) -> Option<u64> {
+        let index = usize::try_from(sequence.checked_sub(self.first_sequence)?).ok()?;
+        let position = (*self.sent.get(index)?)?;
+        let index = usize::try_from(position - self.first_position).ok()?;
+        Some(self.entries.get(index)?.tag)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -221,7 +245,7 @@ impl Window {
             };
             if let Some(message) = entry.message.take() {
                 self.bytes -= message_bytes(&message);
-                self.in_flight_max = self.count_max.min(self.in_flight_max + 1);
+                self.in_flight_max = self.concurrency.min(self.in_flight_max + 1);
                 if is_dropped {
                     self.dropped += 1;
                 } else {

@@ -30,7 +30,8 @@ use crate::storage::commit_log::{CommitQuota, NotLeader};
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
-    BlockReason, ChannelKey, Command, Output, Publish, Refusal, Rejection, Request, credit_bytes,
+    BlockReason, ChannelKey, Command, DeadLetterError, Output, Publish, Refusal, Rejection,
+    Request, credit_bytes,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use tokio::sync::mpsc;
@@ -326,6 +327,14 @@ impl Client {
                 },
             });
         }
+    }
+
+    /// Dead-letters the delivery `tag`, whose content is `message`, if a target is certain to keep
+    /// it. The tag must still be acknowledged.
+    pub fn dead_letter(&self, tag: DeliveryTag, message: &Message) -> Result<(), DeadLetterError> {
+        self.in_batch(|batch, flush_list| {
+            batch.dead_letter_delivery(self.key, tag, message, flush_list)
+        })
     }
 
     /// Checks that the user may make the request, without executing it.

@@ -36,6 +36,6 @@ pub use log::Log;
 pub use outbox::{Outbox, SendBuffer};
 pub use permission::{Right, Subject};
 pub use refusal::{ArgumentValue, Object, Refusal};
-pub use transfer::{ReplayRefusal, TargetName, TransferError};
+pub use transfer::{DeadLetterError, ReplayRefusal, TargetName, TransferError};
 pub use warning::Warning;
 pub(crate) use warning::Warnings;

@@ -45,6 +45,23 @@ pub enum TransferError {
     UnknownLimits,
 }
 
+/// Why a shovel's delivery was not dead-lettered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterError {
+    /// The channel no longer holds the message.
+    NotHeld,
+    /// The message is in a stream.
+    Stream,
+    /// The queue has no dead-letter exchange.
+    NoExchange,
+    /// The dead-letter exchange does not exist, or no binding matches.
+    Unroutable,
+    /// The dead letter would return to its own queue at once.
+    Cycle,
+    /// A target refuses the dead letter, or none is certain to keep it.
+    Target(TransferError),
+}
+
 /// Why a replay left a message in its queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayRefusal {

@@ -9,6 +9,7 @@
 //! An *entry* is a message's place in a queue. *Admission* is the check of which target queues
 //! accept a message, and a *viewer* is a subscription of the HTTP API that gets copies of messages.
 
+mod delivery;
 mod pending;
 mod state;
 

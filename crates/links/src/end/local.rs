@@ -1,12 +1,13 @@
 //! The source or destination (an *end*) of a shovel or federation link on this node. It uses an
 //! in-process client, with the permissions of the user who created the link.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
-use menzil_core::{Output, Publish, Reply, Request, Shard};
-use menzil_model::{Message, Name};
+use menzil_core::{DeadLetterError, Output, Publish, Reply, Request, Shard};
+use menzil_model::{DeliveryTag, Message, Name};
 use menzil_node::auth::access::{self, Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
 use menzil_node::client::{Client, ClientError, MessageOrigin};
@@ -23,6 +24,9 @@ use crate::pace::Throttle;
 pub(crate) const FOREIGN_BLOCK_TEXT: &str =
     "a backlog or the max-bytes limit of the destination blocks publishers";
 
+/// Unacknowledged messages with their delivery tags, in order.
+type HeldMessages = VecDeque<(u64, Arc<Message>)>;
+
 pub(crate) struct LocalConnection {
     pub(super) client: Client,
     node: Arc<Node>,
@@ -32,6 +36,8 @@ pub(crate) struct LocalConnection {
     pub(super) origin: MessageOrigin,
     /// Limits a link that continues although its virtual host has reached its quota.
     quota_throttle: Throttle,
+    /// The messages as their queue stores them, if the link may dead-letter them.
+    held: Option<HeldMessages>,
     /// This field follows `client`, so that a move waits until the client is closed.
     pub(super) admission: LinkAdmission,
 }
@@ -72,6 +78,7 @@ impl LocalConnection {
             creator: context.creator.clone(),
             origin: MessageOrigin::New,
             quota_throttle: Throttle::for_blocked_bytes(),
+            held: None,
             admission,
         })
     }
@@ -94,6 +101,33 @@ impl LocalConnection {
     pub(super) fn is_stream(&self, queue: &Name) -> bool {
         self.shard
             .inspect(|shard| shard.stream_id(queue.as_bytes()).is_some())
+    }
+
+    /// Keeps each delivery until it is acknowledged, for [`Self::dead_letter`].
+    pub(crate) fn enable_dead_lettering(&mut self) {
+        self.held = Some(HeldMessages::new());
+    }
+
+    /// Dead-letters a delivery if a target is certain to keep it. It must still be acknowledged.
+    pub(crate) fn dead_letter(&self, tag: u64) -> Result<(), DeadLetterError> {
+        let mut held = self.held.iter().flatten();
+        let (_, message) = held
+            .find(|(other, _)| *other == tag)
+            .ok_or(DeadLetterError::NotHeld)?;
+        self.client.dead_letter(DeliveryTag(tag), message)
+    }
+
+    pub(super) async fn send(&mut self, request: Request) -> Result<(), ClientError> {
+        if let Some(held) = &mut self.held
+            && let Request::Ack {
+                delivery_tag,
+                multiple: true,
+            } = &request
+        {
+            let count = held.partition_point(|(tag, _)| *tag <= delivery_tag.0);
+            held.drain(..count);
+        }
+        self.client.send(request).await
     }
 
     /// Executes a request. Returns the message count for a queue's declaration, and otherwise 0.
@@ -175,13 +209,19 @@ impl LocalConnection {
         tokio::select! {
             biased;
             () = self.admission.wait_for_move() => {}
-            result = Self::receive_output(&mut self.client, events) => return result,
+            result = Self::receive_output(&mut self.client, self.held.as_mut(), events) => {
+                return result;
+            }
         }
         events.push(Event::LeaderChanging);
         Ok(())
     }
 
-    async fn receive_output(client: &mut Client, events: &mut Vec<Event>) -> Result<(), LinkError> {
+    async fn receive_output(
+        client: &mut Client,
+        mut held: Option<&mut HeldMessages>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
         let mut is_cancelled = false;
         let on_output = |output| match output {
             Output::Deliver {
@@ -201,6 +241,9 @@ impl LocalConnection {
                     is_transient: is_transient(consumer_tag.as_bytes()),
                     message: message_to_publish(&message, properties),
                 });
+                if let Some(held) = &mut held {
+                    held.push_back((delivery_tag.0, message));
+                }
             }
             Output::Confirm { sequence, accepted } => {
                 events.push(Event::Confirm {

@@ -6,6 +6,8 @@
 use menzil_core::feature_level::{self, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, Unsupported};
 use serde_json::Value;
 
+use crate::uri::has_http_destination;
+
 const KEY_LEVELS: &[(&str, u32)] = &[
     ("ack-mode", RELEASE_0_2),
     ("add-forward-headers", RELEASE_0_2),
@@ -59,7 +61,12 @@ const KEY_LEVELS: &[(&str, u32)] = &[
     ("internal", RELEASE_0_3),
     ("internal_owner", RELEASE_0_3),
     ("dest-allow-transient", RELEASE_0_4),
+    ("dest-cacertfile", RELEASE_0_4),
+    ("dest-concurrency", RELEASE_0_4),
+    ("dest-headers", RELEASE_0_4),
     ("dest-import", RELEASE_0_4),
+    ("dest-signature-secret", RELEASE_0_4),
+    ("dest-timeout", RELEASE_0_4),
     ("src-consumer-wait", RELEASE_0_4),
     ("src-disconnects-max", RELEASE_0_4),
     // The keys of MQTT bridges, which also have `rate-limit`.
@@ -103,7 +110,8 @@ const KEY_LEVELS: &[(&str, u32)] = &[
 pub fn check_key_levels(definition: &Value, cluster_level: u32) -> Result<(), Unsupported> {
     let members = definition.as_array().into_iter().flatten();
     let keys = members.chain([definition]).flat_map(given_keys);
-    feature_level::check(keys.filter_map(find), cluster_level)
+    let http = has_http_destination(definition).then_some(("an HTTP dest-uri", RELEASE_0_4));
+    feature_level::check(keys.filter_map(find).chain(http), cluster_level)
 }
 
 /// Fails if a key has no feature level, so that a new key does not work until it declares one.

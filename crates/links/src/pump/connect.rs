@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::excess::SharedMemoryUsage;
 use super::handover::{self, OrderCheck};
+use super::http::{self, HttpFailures};
 use super::{Destination, Forwarder, is_classic, streams};
 use crate::end::{BrokerConnection, LinkError};
 use crate::federation::{UpstreamBindings, queue_bind_request};
@@ -67,6 +68,13 @@ impl Forwarder {
             has_same_cluster_name: false,
         };
         let queue = spec.source.queue(&uri.vhost);
+        let mut window = Window::new(spec.options.prefetch.into());
+        let mut backoff = Backoff::new(spec.options.reconnect_delay);
+        if let Some(webhook) = spec.webhook() {
+            http::prepare_source(&mut source, &queue)?;
+            window.limit_concurrency(webhook.concurrency);
+            backoff.start_at(http::RETRY_DELAY_MIN);
+        }
         // A refused lock closes the channel, so the lock precedes `basic.qos`.
         let wait_started_at = Instant::now();
         handover::lock_source(cx, &mut source, &queue, wait_started_at).await?;
@@ -111,10 +119,11 @@ impl Forwarder {
             is_consuming: false,
             link_id: None,
             destination: Destination::Connected(destination),
-            window: Window::new(prefetch.into()),
+            window,
             shared_memory: SharedMemoryUsage::default(),
-            backoff: Backoff::new(spec.options.reconnect_delay),
+            backoff,
             retry_at: None,
+            http_failures: HttpFailures::default(),
             throttle: Throttle::new(spec.options.rate_limit),
             acked_tag: 0,
             deliveries_left: deliveries_left_for(length),

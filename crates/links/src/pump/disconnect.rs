@@ -95,7 +95,7 @@ impl Forwarder {
 }
 
 /// Whether the definition says that the queue has no delivery limit.
-fn has_no_delivery_limit(queue: &Queue) -> bool {
+pub(super) fn has_no_delivery_limit(queue: &Queue) -> bool {
     let limit = queue.arguments.find(b"x-delivery-limit");
     limit.is_some_and(|limit| limit.as_integer() == Some(-1))
 }

@@ -154,7 +154,9 @@ fn hide_secrets(value: &mut Value, has_secret_key: bool) {
     let suggests_secret = |text: &str| {
         let text = text.to_lowercase();
         let words = ["pass", "secret", "token", "cookie", "join", "header"];
-        words.iter().any(|word| text.contains(word))
+        // The path of these URLs can be a credential.
+        let urls = ["dest-uri", "dest_uri", "alert_url"];
+        words.iter().chain(&urls).any(|word| text.contains(word))
     };
     match value {
         Value::String(text) => {

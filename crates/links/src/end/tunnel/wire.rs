@@ -190,6 +190,11 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             out.put(&[CONFIRM, (*multiple).into(), (*is_accepted).into()]);
             out.put_u64(*sequence);
         }
+        // An HTTP destination is never behind a tunnel, so a negative confirm is enough.
+        Event::RequestFailed { sequence, .. } => {
+            out.put(&[CONFIRM, 0, 0]);
+            out.put_u64(*sequence);
+        }
         Event::Returned(message) => {
             out.put_u8(RETURNED);
             put_message(message, out);

@@ -4,10 +4,11 @@
 //! for the shard's lock gets it before the next batch.
 
 use menzil_core::{
-    ChannelKey, DryRunTotals, ImportTarget, ImportedLine, PublishRef, ReceiveLimits, Refusal,
-    TargetName, TransferError, TransferOutcome, TransferSource, TransferTarget,
+    ChannelKey, DeadLetterError, DryRunTotals, ImportTarget, ImportedLine, PublishRef,
+    ReceiveLimits, Refusal, TargetName, TransferError, TransferOutcome, TransferSource,
+    TransferTarget,
 };
-use menzil_model::{ConnectionId, QueueId, Sequence};
+use menzil_model::{ConnectionId, DeliveryTag, Message, QueueId, Sequence};
 
 use super::{Batch, FlushList};
 
@@ -53,6 +54,18 @@ impl Batch<'_> {
     /// Records the limits on what an MQTT session's client can receive.
     pub fn set_receive_limits(&mut self, connection: ConnectionId, limits: ReceiveLimits) {
         self.state.shard.set_receive_limits(connection, limits);
+    }
+
+    /// Dead-letters a delivery if a target is certain to keep it.
+    pub(crate) fn dead_letter_delivery(
+        &mut self,
+        key: ChannelKey,
+        tag: DeliveryTag,
+        message: &Message,
+        flush_list: &mut FlushList,
+    ) -> Result<(), DeadLetterError> {
+        let (shard, mut effects, log) = self.parts(flush_list);
+        shard.dead_letter_delivery(effects.now_ms, key, tag, message, log, &mut effects)
     }
 
     /// Imports one message whose permissions have been checked. A refusal leaves the channel open.

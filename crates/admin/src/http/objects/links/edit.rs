@@ -75,7 +75,7 @@ pub(crate) async fn edit(
         caller.require_administrator().is_ok() || creator == Some(caller.name());
     if may_read_passwords {
         for (name, value) in changes.as_object_mut().into_iter().flatten() {
-            restore(value, stored.get(name).unwrap_or(&Value::Null));
+            restore(name, value, stored.get(name).unwrap_or(&Value::Null));
         }
     } else {
         mask(&mut readable);

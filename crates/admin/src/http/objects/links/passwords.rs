@@ -1,8 +1,11 @@
 //! Hides the passwords in the URIs of a shovel's or upstream's definition, and restores them after
-//! an edit.
+//! an edit. The path, query, header values and signing secret of an HTTP destination count as
+//! passwords.
 
+use menzil_base::{is_http_url, mask_http_url};
 use serde_json::Value;
 
+const MASK: &str = "***";
 const MASKED_LOGIN: &str = ":***@";
 const MASKED_PARAMETER: &str = "password=***";
 
@@ -12,8 +15,32 @@ pub(crate) fn mask(value: &mut Value) {
     match value {
         Value::String(text) => *text = masked(text),
         Value::Array(items) => items.iter_mut().for_each(mask),
-        Value::Object(fields) => fields.values_mut().for_each(mask),
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                mask_http_key(key, value);
+                mask(value);
+            }
+        }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Masks the value of a key if it belongs to an HTTP destination. An import also stores invalid
+/// definitions, so this accepts any type of value, and the spelling of the settings.
+fn mask_http_key(key: &str, value: &mut Value) {
+    match (key.replace('_', "-").as_str(), value) {
+        (_, Value::Null) => {}
+        ("dest-headers", Value::Object(headers)) => {
+            headers.values_mut().for_each(|value| *value = MASK.into())
+        }
+        ("dest-headers" | "dest-signature-secret", value) => *value = MASK.into(),
+        ("dest-uri", Value::Array(urls)) => {
+            for url in urls {
+                mask_http_key(key, url);
+            }
+        }
+        ("dest-uri", Value::String(url)) if is_http_url(url) => *url = mask_http_url(url),
+        _ => {}
     }
 }
 
@@ -26,13 +53,42 @@ fn masked(text: &str) -> String {
 
 pub(super) fn has_placeholder(value: &Value) -> bool {
     let text = value.to_string();
-    text.contains(MASKED_LOGIN) || text.contains(MASKED_PARAMETER)
+    let key_contains = |key: &str, mask: &str| {
+        value
+            .get(key)
+            .is_some_and(|value| value.to_string().contains(mask))
+    };
+    text.contains(MASKED_LOGIN)
+        || text.contains(MASKED_PARAMETER)
+        || (key_contains("dest-uri", "/***\"") && !key_contains("dest-uri", "\"amqp"))
+        || key_contains("dest-headers", "\"***\"")
+        || key_contains("dest-signature-secret", "\"***\"")
+}
+
+/// Replaces the placeholders in the value of a key with what they stand for in the `stored` value.
+/// The caller must be allowed to read that.
+pub(super) fn restore(key: &str, value: &mut Value, stored: &Value) {
+    let mut shown = stored.clone();
+    mask_http_key(key, &mut shown);
+    if *value == shown {
+        value.clone_from(stored);
+    } else if let ("dest-headers", Value::Object(headers)) = (key, &mut *value) {
+        for (name, value) in headers {
+            if let Some(old) = stored.get(name)
+                && *value == MASK
+            {
+                value.clone_from(old);
+            }
+        }
+    } else {
+        restore_uris(value, stored);
+    }
 }
 
 /// Replaces the placeholders in a URI, or a list of them, with the passwords of the `stored` value.
 /// Each URI is paired with the stored URI that is equal once masked, or else with the one at its
-/// position if both lists have the same length. The caller must be allowed to read those passwords.
-pub(super) fn restore(value: &mut Value, stored: &Value) {
+/// position if both lists have the same length.
+fn restore_uris(value: &mut Value, stored: &Value) {
     let stored = stored
         .as_array()
         .map_or_else(|| std::slice::from_ref(stored), Vec::as_slice);

@@ -1,0 +1,93 @@
+//! One HTTP/1.1 connection of a shovel, and the limits on its responses.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::Request;
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::http::response::Parts;
+use menzil_base::http_client::{HttpClient, RequestError};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
+
+use super::RequestFailure;
+use crate::webhook::Webhook;
+
+/// The limit for the head of a response, and also for its body.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The body is read only so that the connection can be reused.
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a connection may be idle and still be reused. Firewalls silently drop idle connections.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+pub(super) struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    task: JoinHandle<hyper::Result<()>>,
+    idle_since: Instant,
+}
+
+impl Connection {
+    async fn reuse_or_open(
+        idle: Option<Self>,
+        client: &HttpClient,
+        webhook: &Webhook,
+    ) -> Result<Self, RequestError> {
+        if let Some(mut connection) = idle
+            && connection.idle_since.elapsed() < IDLE_MAX
+            && connection.sender.ready().await.is_ok()
+        {
+            return Ok(connection);
+        }
+        let stream = client.connect(&webhook.origin).await?;
+        let (sender, driver) = Builder::new()
+            .title_case_headers(true)
+            .max_buf_size(RESPONSE_BYTES_MAX)
+            .handshake(stream)
+            .await?;
+        Ok(Self {
+            sender,
+            task: tokio::spawn(driver),
+            idle_since: Instant::now(),
+        })
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Sends a request once, and returns the head of its response. It takes the connection from
+/// `reusable` or opens one, and leaves it there if another request can follow.
+pub(super) async fn send(
+    client: &HttpClient,
+    webhook: &Webhook,
+    reusable: &mut Option<Connection>,
+    request: Request<Full<Bytes>>,
+) -> Result<Parts, RequestFailure> {
+    let idle = reusable.take();
+    let exchange = async {
+        let mut connection = Connection::reuse_or_open(idle, client, webhook)
+            .await
+            .map_err(|error| format!("cannot connect: {error}"))?;
+        match connection.sender.send_request(request).await {
+            Ok(response) => Ok((connection, response)),
+            Err(error) => Err(format!("the request failed: {error}")),
+        }
+    };
+    let limit = webhook.timeout;
+    let (mut connection, response) = timeout(limit, exchange)
+        .await
+        .unwrap_or_else(|_| Err(format!("no response within dest-timeout ({limit:?})")))
+        .map_err(RequestFailure::temporary)?;
+
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect();
+    if matches!(timeout(BODY_TIMEOUT, body).await, Ok(Ok(_))) {
+        connection.idle_since = Instant::now();
+        *reusable = Some(connection);
+    }
+    Ok(head)
+}
