@@ -14,6 +14,7 @@ use menzil_base::config::IngestRule;
 use menzil_core::{Shard, feature_level};
 use menzil_documents::Error;
 use menzil_documents::series::Progress;
+use menzil_documents::series::correction::{Correction, CorrectionId};
 use menzil_documents::sink::Cursor;
 use menzil_model::{CollectionName, Fact, Map, Name, QueueId};
 use parking_lot::Mutex;
@@ -29,8 +30,10 @@ const SECTION: &str = "applied-rules";
 const RECORD_BYTES_MAX: usize = 1 << 20;
 /// A change of rules up to this size is recorded on a full disk too, in the reserved space.
 const RESERVED_BYTES_MAX: usize = 4096;
+/// The same for a record with a correction.
+const CORRECTION_RESERVED_BYTES_MAX: usize = 64 << 10;
 
-/// The start of a writer, or a change of its rules.
+/// The start of a writer, a change of its rules, or the end of a correction.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AppliedRules {
     /// The number of the collection's backlog.
@@ -44,12 +47,19 @@ pub(crate) struct AppliedRules {
     pub(crate) previous: Option<Vec<IngestRule>>,
     /// What the earlier rules have counted and deleted.
     pub(crate) progress: Progress,
+    /// The last correction that `progress` includes.
+    #[serde(default)]
+    pub(crate) correction_id: CorrectionId,
+    /// That correction, unless this writer has already recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) correction: Option<Correction>,
 }
 
 /// Writes the records of one collection.
 #[derive(Default)]
 pub(crate) struct RuleRecorder {
     recorded: Option<Vec<IngestRule>>,
+    pub(crate) correction_id: CorrectionId,
 }
 
 /// The rules that the writers of a virtual host apply, by backlog. A backlog is absent while its
@@ -61,7 +71,9 @@ impl AppliedRules {
     /// need not, because reading a batch also waits.
     fn needs_commit(&self) -> bool {
         let can_change_data = !self.rules.is_empty() || self.progress.has_series();
-        self.previous.is_some() || (self.sequence > 0 && can_change_data)
+        self.previous.is_some()
+            || self.correction.is_some()
+            || (self.sequence > 0 && can_change_data)
     }
 
     /// Decodes a record. Returns `None` for any other fact.
@@ -76,14 +88,21 @@ impl AppliedRules {
 }
 
 impl RuleRecorder {
-    /// Records the target's rules if they have changed, and returns whether it did. Call it before
-    /// applying them.
-    pub(crate) fn record(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
+    /// Records the target's rules and last correction if they have changed, and returns whether it
+    /// did. Call it before applying the rules, and after the correction.
+    pub(crate) fn record(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+        correction: Option<&Correction>,
+    ) -> Result<bool, Error> {
+        let correction_id = correction.map(|last| last.id).unwrap_or_default();
         let rules = || target.rules.affecting_contents();
-        let is_recorded = self
-            .recorded
-            .as_ref()
-            .is_some_and(|recorded| rules().eq(recorded));
+        let is_recorded = correction_id == self.correction_id
+            && self
+                .recorded
+                .as_ref()
+                .is_some_and(|recorded| rules().eq(recorded));
         if is_recorded || !target.ingest.records_applied_rules() {
             return Ok(false);
         }
@@ -100,6 +119,10 @@ impl RuleRecorder {
             rules: rules().cloned().collect(),
             previous: self.recorded.clone(),
             progress: target.series()?.progress()?,
+            correction_id,
+            correction: correction
+                .filter(|last| last.id != self.correction_id)
+                .cloned(),
         };
         let value = serde_json::to_vec(&record).unwrap_or_default();
         target.rules_in_use.lock().remove(&target.backlog.id);
@@ -113,6 +136,7 @@ impl RuleRecorder {
             return Ok(false);
         }
         self.recorded = Some(record.rules.clone());
+        self.correction_id = correction_id;
         target
             .rules_in_use
             .lock()
@@ -155,7 +179,11 @@ impl Ingest {
 /// Appends a record, whose encoding is `value`. Returns false if the journal has no room.
 fn append(target: &Target<'_>, record: &AppliedRules, value: Vec<u8>) -> Result<bool, Error> {
     let Target { ingest, shard, .. } = target;
-    let uses_reserve = record.previous.is_some() && value.len() <= RESERVED_BYTES_MAX;
+    let uses_reserve = if record.correction.is_some() {
+        value.len() <= CORRECTION_RESERVED_BYTES_MAX
+    } else {
+        record.previous.is_some() && value.len() <= RESERVED_BYTES_MAX
+    };
     let required_bytes = (!uses_reserve).then_some((value.len() + Name::BYTES_MAX) as u64);
     let collection = target.backlog.collection.as_str();
     let fact = Fact::Catalogued {

@@ -10,6 +10,7 @@
 
 mod catch_up;
 mod connection;
+mod corrections;
 mod followers;
 mod link;
 mod message;

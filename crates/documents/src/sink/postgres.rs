@@ -14,7 +14,7 @@ mod server;
 mod session;
 mod tls;
 mod transaction;
-mod write;
+pub(super) mod write;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

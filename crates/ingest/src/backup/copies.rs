@@ -80,7 +80,11 @@ fn local_backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Ve
 }
 
 /// The sequence number of the last backlog entry that this node's copy has stored.
-fn stored_sequence(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
+pub(super) fn stored_sequence(
+    ingest: &Ingest,
+    vhost: &Name,
+    name: &CollectionName,
+) -> io::Result<u64> {
     let vhost = text_of(vhost.as_bytes());
     // No row follows this id, so the export returns only the cursor.
     let id_max = i64::MAX.cast_unsigned();

@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind, Read};
 use menzil_base::config::IngestRule;
 use menzil_documents::document::Row;
 use menzil_documents::series::Page;
+use menzil_documents::series::correction::Run;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use serde::{Deserialize, Serialize};
@@ -89,6 +90,9 @@ pub(super) struct Snapshot {
     /// node did not know them, or if the journal does not record their later changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rules: Option<Vec<IngestRule>>,
+    /// The last correction, which the rows and series include.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) correction: Option<Box<Run>>,
 }
 
 /// The indexed paths of a collection.

@@ -83,7 +83,8 @@ impl Leader {
             }
         })?;
 
-        let others = self.other_copies(backlog, &local, settled_sequence)?;
+        let mut others = self.other_copies(backlog, &local, settled_sequence)?;
+        local = self.align(copies, backlog, &local, &mut others)?;
         let most_advanced = others.iter().max_by_key(|(_, copy)| copy.rank());
         if let Some((from, most_advanced)) = most_advanced {
             local = self.pull_rows(copies, local, *from, most_advanced)?;

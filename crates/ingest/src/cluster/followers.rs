@@ -19,6 +19,7 @@ use menzil_documents::sink::{CopyState, Cursor, Generation};
 use menzil_model::CollectionName;
 use parking_lot::MutexGuard;
 
+use super::corrections::Runs;
 use super::{Leader, intended_voters, node_name, not_leader, not_prepared};
 
 /// How long a write waits for a majority before the feeder goes on to other collections.
@@ -38,6 +39,10 @@ pub(super) struct Followers {
     pub(super) counted_ids: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// For each member with a link: the last revision of each collection that it has completely.
     pub(super) sent_revisions: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// For each member with a link: the last corrections of its copies.
+    pub(super) corrections: BTreeMap<NodeId, Runs>,
+    /// The last corrections of this node's copies.
+    pub(super) own_corrections: Runs,
     /// The unfinished transfers of series to this node, each with its source.
     pub(super) incoming_transfers: BTreeMap<Generation, (NodeId, Position)>,
     /// The collections that this leader has brought up to date, which are the ones it sends.
@@ -179,7 +184,11 @@ impl Leader {
 
     /// Makes the links delete the other copies of a collection whose backlog was deleted.
     pub(crate) fn notify_deleted(&self, name: &CollectionName) {
-        self.followers.lock().open_collections.remove(name);
+        let mut followers = self.followers.lock();
+        if let Some(opened) = followers.open_collections.remove(name) {
+            followers.own_corrections.remove(&opened.generation);
+        }
+        drop(followers);
         self.notify_changed(name);
     }
 

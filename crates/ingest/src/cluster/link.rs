@@ -19,6 +19,7 @@ use menzil_model::CollectionName;
 use parking_lot::{MappedMutexGuard, MutexGuard, WaitTimeoutResult};
 
 use super::connection::Connection;
+use super::corrections::is_running;
 use super::followers::{Followers, OpenCollection};
 use super::message::Request;
 use super::series::Sender;
@@ -104,6 +105,7 @@ impl<'a> Link<'a> {
         let mut followers = leader.followers.lock();
         followers.copy_states.remove(&peer);
         followers.counted_ids.remove(&peer);
+        followers.corrections.remove(&peer);
         followers.sent_revisions.remove(&peer);
     }
 
@@ -131,6 +133,16 @@ impl<'a> Link<'a> {
         Sender::request_progress(leader, &mut self.connection)?;
         let mut is_fetching = self.connection.is_fetching()?;
         self.report_fetching(is_fetching);
+        let corrections = self.connection.list_corrections(leader)?;
+        let mut correcting = self.remote_copies.clone();
+        correcting.retain(|copy| is_running(corrections.get(&copy.generation)));
+        // A copy's position has a meaning only together with its correction.
+        let mut followers = leader.followers.lock();
+        followers.corrections.insert(self.peer, corrections);
+        followers
+            .copy_states
+            .insert(self.peer, Ok(self.remote_copies.clone()));
+        drop(followers);
         self.report(Ok(self.remote_copies.clone()));
 
         let began = Instant::now();
@@ -140,10 +152,16 @@ impl<'a> Link<'a> {
             // The leader sends only the collections that it has opened, which means brought up to
             // date. Test this before sending, because a collection that is opened later would not
             // have been sent.
-            let can_finish_fetch = is_fetching && leader.has_opened_all();
+            let can_finish_fetch = is_fetching && leader.has_opened_all() && self.is_aligned();
             if let Some(copies) = &leader.copies {
                 self.remove_deleted()?;
-                if self.send_pages(copies)? {
+                if self.send_corrections(&correcting)? {
+                    // Ask for the member's copies again.
+                    self.sent_revisions().clear();
+                    self.series = Sender::default();
+                    break;
+                }
+                if self.send_pages(copies)? || !correcting.is_empty() {
                     continue;
                 }
             }
@@ -158,6 +176,26 @@ impl<'a> Link<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Whether all of the member's copies have the leader's corrections.
+    fn is_aligned(&self) -> bool {
+        let followers = self.leader.followers.lock();
+        followers
+            .open_collections
+            .values()
+            .all(|opened| followers.is_aligned(self.peer, opened.generation))
+    }
+
+    /// Continues the member's running corrections, and sends one that it lacks. Returns whether a
+    /// correction has finished or was sent.
+    fn send_corrections(&mut self, correcting: &[CopyState]) -> Result<bool, Error> {
+        for copy in correcting {
+            if self.connection.continue_correction(copy)? {
+                return Ok(true);
+            }
+        }
+        self.connection.send_correction(self.leader)
     }
 
     /// Waits until the leader has a change after `revision`, or closes its links.
@@ -203,7 +241,8 @@ impl<'a> Link<'a> {
         let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
         for (name, opened) in collections {
-            if self.sent_revisions().get(&opened.generation) == Some(&opened.revision) {
+            let is_sent = self.sent_revisions().get(&opened.generation) == Some(&opened.revision);
+            if is_sent || !self.leader.is_aligned(self.peer, opened.generation) {
                 continue;
             }
             has_more |= if self.series.is_transferring(opened.generation) {
@@ -228,6 +267,10 @@ impl<'a> Link<'a> {
             .find(|copy| copy.generation == opened.generation)
             .cloned();
         let page = copies.read(name, remote_before.as_ref().map_or(0, |copy| copy.position))?;
+        // A correction may have begun before the page was read.
+        if !self.leader.is_aligned(self.peer, opened.generation) {
+            return Ok(true);
+        }
         let source = page.source.clone();
         let is_last = page.is_last;
         let mut remote_after = remote_before.clone();
@@ -236,6 +279,11 @@ impl<'a> Link<'a> {
                 .connection
                 .request_copy_states(&Request::Write(page))?
                 .pop();
+            let position = |copy: Option<&CopyState>| copy.map(|copy| copy.position);
+            if position(remote_after.as_ref()) < position(remote_before.as_ref()) {
+                // A replaced file also lacks the correction that the member has reported.
+                return Err(Error::Unavailable("it has lost documents".to_owned()));
+            }
             self.remote_copies.retain(|copy| copy.name != *name);
             self.remote_copies.extend(remote_after.clone());
             self.report(Ok(self.remote_copies.clone()));

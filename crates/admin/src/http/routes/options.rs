@@ -290,9 +290,9 @@ impl OptionKind {
             "dryrun" | "preview" | "ifempty" | "ifunused" => Self::Switch,
             "after" | "awayseconds" | "before" | "cause" | "connected" | "contains" | "count"
             | "field" | "filter" | "filters" | "from" | "header" | "ids" | "ifmessagesatmost"
-            | "key" | "limit" | "offset" | "pipeline" | "prefix" | "property" | "query"
-            | "search" | "silent" | "since" | "sizemax" | "sizemin" | "skip" | "time" | "to"
-            | "topic" | "tovhost" | "until" => Self::Condition,
+            | "key" | "lastid" | "limit" | "offset" | "pipeline" | "prefix" | "property"
+            | "query" | "search" | "silent" | "since" | "sizemax" | "sizemin" | "skip" | "time"
+            | "to" | "topic" | "tovhost" | "until" => Self::Condition,
             "action" | "channel" | "clientid" | "connection" | "exchange" | "id" | "kind"
             | "name" | "node" | "object" | "pattern" | "queue" | "state" | "stream" | "streams"
             | "user" | "users" | "vhost" | "vhosts" => Self::Attribute,

@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 use super::session::Session;
 use super::{read, write};
 use crate::Error;
-use crate::sink::names::SERIES_STATE;
+use crate::sink::names::{CORRECTIONS, SERIES_STATE};
 use crate::sink::{SCHEMA_VERSION, errors};
 
 /// The record of who writes to a schema. Release 0.2.0 did not store it.
@@ -132,7 +132,7 @@ pub(super) async fn drop_step(db: &Session) -> Result<DropProgress, Error> {
     }
     db.batch_execute(&format!(
         "DROP TABLE {schema}._indexes, {schema}._collections, {schema}._schema CASCADE;
-         DROP TABLE IF EXISTS {schema}.{SERIES_STATE} CASCADE;
+         DROP TABLE IF EXISTS {schema}.{SERIES_STATE}, {schema}.{CORRECTIONS} CASCADE;
          SAVEPOINT emptied"
     ))
     .await?;

@@ -159,6 +159,16 @@ impl Copies {
         Some(sqlite.interruptions.load(Ordering::Relaxed))
     }
 
+    /// Records that the file is about to lose rows, which it must fetch from other nodes.
+    #[doc(hidden)]
+    pub fn begin_fetch(&self) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        let _writer = sqlite.writer.lock();
+        sqlite
+            .inventory
+            .update(&sqlite.name, |entry| entry.is_fetching = true)
+    }
+
     /// Records that the file has the rows of all collections again.
     #[doc(hidden)]
     pub fn finish_fetch(&self) -> Result<(), Error> {

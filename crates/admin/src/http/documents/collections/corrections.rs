@@ -1,0 +1,317 @@
+//! The routes that correct a collection: they delete documents or series, or rebuild series.
+//!
+//! Every request first counts what it selects, and then affects only the documents that existed at
+//! that time. Because the count reveals contents, a request also needs read permission.
+
+use std::time::{Duration, Instant};
+
+use menzil_core::Right;
+use menzil_documents::series::Series;
+use menzil_documents::series::correction::{Action, CorrectionId, Preview, Selection};
+use menzil_ingest::CorrectionStatus;
+use menzil_ingest::rules::Rules;
+use menzil_model::CollectionName;
+use menzil_node::metadata::ingest_rules;
+use menzil_parse::time::Options as TimeOptions;
+use parking_lot::Mutex;
+use serde_json::value::RawValue;
+
+use super::access::CollectionAccess;
+use super::series::parse_time;
+use super::turn::QueryPermit;
+use crate::http::prelude::*;
+use crate::http::request::change::not_found_with_reason;
+
+/// How long a request waits for its correction before it answers with 202.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CorrectionSelection {
+    /// An MQTT topic filter.
+    topic: Option<String>,
+    /// Only for series: the name of a field.
+    field: Option<String>,
+    /// Only for documents: a MongoDB filter.
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    filter: Option<Box<RawValue>>,
+    /// The earliest device time: ISO 8601, milliseconds since 1970, or such as `now-24h`.
+    from: Option<Value>,
+    /// The end of the device times, which is not included.
+    to: Option<Value>,
+    /// The `last_id` of a dry run. Documents with a higher `_id` are not affected.
+    last_id: Option<u64>,
+    /// Only counts what is selected.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SeriesRebuild {
+    /// Only counts the documents and series.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct CorrectionReport {
+    /// `dry_run`, `running` or `done`.
+    state: &'static str,
+    /// Identifies the correction; null for a dry run, or if nothing is selected.
+    id: Option<String>,
+    /// The number of selected documents.
+    documents: u64,
+    /// The number of selected series.
+    series: u64,
+    /// The affected rollups that are unchanged, because their other readings cannot be counted again.
+    kept_rollups: u64,
+    /// The highest `_id` that a deletion affects.
+    last_id: Option<u64>,
+    /// The start of the selection, in milliseconds since 1970.
+    from: Option<i64>,
+    /// The end of the selection, in milliseconds since 1970.
+    to: Option<i64>,
+}
+
+/// A collection that the caller may correct.
+#[derive(Clone)]
+struct Target {
+    collections: Arc<CollectionAccess>,
+    name: CollectionName,
+}
+
+/// Deletes documents, and removes their readings from the series.
+///
+/// Needs configure and read permission on the collection's name. The status is 202 if the
+/// correction is still running after 10 seconds.
+#[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/delete", tag = "documents",
+    request_body = CorrectionSelection,
+    responses((status = 200, body = CorrectionReport), (status = 202, body = CorrectionReport))))]
+pub(crate) async fn delete_documents(
+    collections: CollectionAccess,
+    Path((_, name)): Path<(String, String)>,
+    Body(body): Body<CorrectionSelection>,
+) -> Reply {
+    let target = Target::new(collections, &name).await?;
+    let action = Action::DeleteDocuments(target.selection(&body)?);
+    target.correct(action, body.dry_run).await
+}
+
+/// Deletes series, or their rollups in a range of time. The documents are kept.
+///
+/// Needs configure and read permission on the collection's name. The status is 202 if the
+/// correction is still running after 10 seconds.
+#[cfg_attr(test, utoipa::path(post, path = "/api/series/{vhost}/{name}/delete", tag = "documents",
+    request_body = CorrectionSelection,
+    responses((status = 200, body = CorrectionReport), (status = 202, body = CorrectionReport))))]
+pub(crate) async fn delete_series(
+    collections: CollectionAccess,
+    Path((_, name)): Path<(String, String)>,
+    Body(body): Body<CorrectionSelection>,
+) -> Reply {
+    let target = Target::new(collections, &name).await?;
+    let action = Action::DeleteSeries(target.selection(&body)?);
+    target.correct(action, body.dry_run).await
+}
+
+/// Computes the series again from the documents, under the current ingest rules.
+///
+/// Rollups with readings whose documents have expired are kept. Needs configure and read permission
+/// on the collection's name. The status is 202 if the correction is still running after 10 seconds.
+#[cfg_attr(test, utoipa::path(post, path = "/api/series/{vhost}/{name}/rebuild", tag = "documents",
+    request_body = SeriesRebuild,
+    responses((status = 200, body = CorrectionReport), (status = 202, body = CorrectionReport))))]
+pub(crate) async fn rebuild_series(
+    collections: CollectionAccess,
+    Path((_, name)): Path<(String, String)>,
+    Body(body): Body<SeriesRebuild>,
+) -> Reply {
+    let target = Target::new(collections, &name).await?;
+    let settings = target.rules().series_settings().ok_or_else(|| {
+        ApiError::bad_request(format_args!(
+            "collection {name} has no series: set series = true in its ingest rule"
+        ))
+    })?;
+    target
+        .correct(Action::Rebuild(settings), body.dry_run)
+        .await
+}
+
+/// Shows a collection's last correction. Needs read permission on the collection's name.
+#[cfg_attr(test, utoipa::path(get, path = "/api/collections/{vhost}/{name}/correction", tag = "documents",
+    responses((status = 200, body = CorrectionReport))))]
+pub(crate) async fn show(
+    collections: CollectionAccess,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
+    let name = collections.require_permission(&name, Right::Read).await?;
+    run_blocking(move || {
+        collections.sink_for_collection(&name)?;
+        let status = collections
+            .ingest
+            .correction(&collections.request.shard, &name)?;
+        let Some(CorrectionStatus { run, is_done }) = status else {
+            return Err(not_found_with_reason(&format!(
+                "collection {name} has had no correction"
+            )));
+        };
+        ok(&CorrectionReport {
+            state: if is_done { "done" } else { "running" },
+            id: Some(run.correction.id.to_string()),
+            documents: run.outcome.documents,
+            series: run.outcome.series,
+            kept_rollups: run.outcome.kept_rollups,
+            ..CorrectionReport::new(&run.correction.action, Preview::default())
+        })
+    })
+    .await
+}
+
+impl CorrectionReport {
+    fn new(action: &Action, preview: Preview) -> Self {
+        let mut report = Self {
+            state: "done",
+            documents: preview.documents,
+            series: preview.series,
+            ..Self::default()
+        };
+        if let Action::DeleteDocuments(selection) | Action::DeleteSeries(selection) = action {
+            report.last_id = Some(selection.last_id);
+            report.from = selection.from;
+            report.to = selection.to;
+        }
+        report
+    }
+}
+
+impl Target {
+    async fn new(collections: CollectionAccess, name: &str) -> Result<Self, ApiError> {
+        collections
+            .require_permission(name, Right::Configure)
+            .await?;
+        let target = Self {
+            name: collections.require_permission(name, Right::Read).await?,
+            collections: Arc::new(collections),
+        };
+        let Self { collections, name } = target.clone();
+        run_blocking(move || collections.sink_for_collection(&name).map(drop)).await?;
+        Ok(target)
+    }
+
+    fn rules(&self) -> Rules {
+        let request = &self.collections.request;
+        let node = &request.node;
+        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &request.shard.name);
+        Rules::new(&rules, self.name.as_str())
+    }
+
+    /// Converts a request's body. The route table has refused the option that does not apply.
+    fn selection(&self, body: &CorrectionSelection) -> Result<Selection, ApiError> {
+        let has_names = body.topic.is_some() || body.field.is_some();
+        if !has_names && body.filter.is_none() && body.from.is_none() && body.to.is_none() {
+            return Err(ApiError::bad_request(
+                "the request has no condition, such as topic, from or to; to delete everything, use the topic \"#\"",
+            ));
+        }
+        let clock = &self.collections.request.node.clock;
+        let options = TimeOptions {
+            now_ms: clock.to_calendar_ms(clock.now_ms()).cast_signed(),
+            zone: menzil_documents::time::parse_zone("UTC")?,
+            ..TimeOptions::now()
+        };
+        let time = |key: &str, value: Option<&Value>| match value {
+            None => Ok(None),
+            Some(Value::String(text)) => parse_time(key, text, &options).map(Some),
+            Some(other) => parse_time(key, &other.to_string(), &options).map(Some),
+        };
+        Ok(Selection {
+            topic: body.topic.clone(),
+            has_routing_keys: self.rules().iter().any(|rule| rule.exchange.is_some()),
+            field: body.field.clone(),
+            filter: body.filter.as_ref().map(ToString::to_string),
+            from: time("from", body.from.as_ref())?,
+            to: time("to", body.to.as_ref())?,
+            first_id: 0,
+            last_id: body.last_id.unwrap_or(u64::MAX),
+        })
+    }
+
+    async fn correct(self, action: Action, is_dry_run: bool) -> Reply {
+        let (action, preview) = self.preview(action).await?;
+        let mut report = CorrectionReport::new(&action, preview);
+        if is_dry_run {
+            report.state = "dry_run";
+        }
+        if is_dry_run || preview == Preview::default() {
+            return ok(&report);
+        }
+
+        // The count can take long, and the caller may have lost the permission meanwhile.
+        let Self { collections, name } = self.clone();
+        collections
+            .require_permission(name.as_str(), Right::Configure)
+            .await?;
+        let id = run_blocking(move || {
+            Ok(collections
+                .ingest
+                .begin_correction(&collections.request.shard, &name, action)?)
+        })
+        .await?;
+        report.id = Some(id.to_string());
+        if let Some(status) = self.wait_until_done(id).await {
+            report.kept_rollups = status.run.outcome.kept_rollups;
+            return ok(&report);
+        }
+        report.state = "running";
+        let mut response = ok(&report)?;
+        *response.status_mut() = StatusCode::ACCEPTED;
+        Ok(response)
+    }
+
+    async fn preview(&self, mut action: Action) -> Result<(Action, Preview), ApiError> {
+        // A collection that cannot store its backlog, as on a full disk, can still be corrected.
+        let _lag = self
+            .collections
+            .wait_for_ingest(std::slice::from_ref(&self.name))
+            .await;
+        let permit = QueryPermit::acquire_for_export(&self.collections.request.caller).await?;
+        let names = Arc::new(Mutex::new(vec![self.name.clone()]));
+        let Self { collections, name } = self.clone();
+        let count = move || {
+            let sink = collections.sink_for_collection(&name)?;
+            let preview = Series::new(sink.database()?, &name).preview(&mut action)?;
+            Ok((action, preview))
+        };
+        permit
+            .spawn_query(Arc::clone(&self.collections), names, count)
+            .await
+    }
+
+    async fn wait_until_done(&self, id: CorrectionId) -> Option<CorrectionStatus> {
+        let deadline = Instant::now() + WAIT_MAX;
+        while Instant::now() < deadline {
+            let node = &self.collections.request.node;
+            node.until_stopped(tokio::time::sleep(POLL_INTERVAL))
+                .await?;
+            let Self { collections, name } = self.clone();
+            let status = run_blocking(move || {
+                Ok(collections
+                    .ingest
+                    .correction(&collections.request.shard, &name)?)
+            })
+            .await;
+            if let Ok(Some(status)) = status
+                && status.is_done
+                && status.run.correction.id == id
+            {
+                return Some(status);
+            }
+        }
+        None
+    }
+}

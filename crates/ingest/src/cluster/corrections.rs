@@ -1,0 +1,370 @@
+//! Gives all copies of a collection the same corrections (ADR 0053).
+//!
+//! A copy that is at the position of a correction applies it. Any other copy is emptied and filled
+//! again, like that of a new member. Two copies are *aligned* if both have finished the same
+//! correction, or have had none.
+//!
+//! Invariants: rows and series pass only between aligned copies. A correction begins only while a
+//! majority is at its position, so the copies that are emptied are a minority.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use menzil_cluster::{Members, NodeId};
+use menzil_core::BacklogView;
+use menzil_documents::Error;
+use menzil_documents::series::correction::{Correction, CorrectionId, Run};
+use menzil_documents::series::{Progress, Series};
+use menzil_documents::sink::{Copies, CopyState, Generation};
+use menzil_model::CollectionName;
+use menzil_node::feature_level;
+use serde::{Deserialize, Serialize};
+
+use super::Leader;
+use super::connection::{Connection, malformed};
+use super::followers::{Followers, TIMEOUT};
+use super::series::{CollectionKey, SeriesReply, SeriesRequest, collection_key};
+use crate::corrections::take_turn;
+
+/// How long the writer waits for a majority before other collections get a turn.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How long a correction waits for the members outside the majority, to spare them a full copy.
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last correction of each of a node's copies that has had one.
+pub(super) type Runs = BTreeMap<Generation, Run>;
+
+/// A request about a member's corrections. It needs the feature level of release 0.4.
+#[derive(Serialize, Deserialize)]
+pub(super) enum CorrectionRequest {
+    List,
+    /// Gives a copy the leader's correction, if its own still has the given identifier.
+    Adopt(CollectionKey, CorrectionId, Option<Box<Run>>),
+    /// Continues a copy's correction for one turn.
+    Continue(CollectionKey),
+}
+
+/// Executes a leader's request, and replies with the corrections of the copies that it concerns.
+pub(super) fn handle_request(
+    copies: &Copies,
+    request: &CorrectionRequest,
+) -> Result<SeriesReply, Error> {
+    let mut runs = Vec::new();
+    match request {
+        CorrectionRequest::List => {
+            for copy in copies.list()? {
+                let run = read(copies, &copy.name, copy.generation)?;
+                runs.extend(run.map(|run| (collection_key(&copy.name, copy.generation), run)));
+            }
+        }
+        CorrectionRequest::Adopt(key, seen, wanted) => {
+            let (name, generation) = parse_key(key)?;
+            adopt(copies, &name, generation, *seen, wanted.as_deref())?;
+        }
+        CorrectionRequest::Continue(key) => {
+            let (name, generation) = parse_key(key)?;
+            let run = take_turn(Series::new(&copies.database(&name, generation), &name))?;
+            runs.extend(run.map(|run| (key.clone(), run)));
+        }
+    }
+    Ok(SeriesReply::Corrections(runs))
+}
+
+/// Makes `wanted` the last correction of a copy, if its last correction is still `seen`.
+fn adopt(
+    copies: &Copies,
+    name: &CollectionName,
+    generation: Generation,
+    seen: CorrectionId,
+    wanted: Option<&Run>,
+) -> Result<(), Error> {
+    let local = copies.open(name, generation)?;
+    let database = copies.database(name, generation);
+    let series = Series::new(&database, name);
+    let own = series.correction()?;
+    if id_of(own.as_ref()) != seen {
+        return Ok(());
+    }
+    let correction = wanted.map(|run| &run.correction);
+    if let Some(correction) = correction
+        && correction.previous == seen
+        && !is_running(own.as_ref())
+        && local.position == local.cursor.last_id
+        && correction.applies_at(&series.progress()?)
+    {
+        return series.store_correction(&Run::new(correction.clone()));
+    }
+
+    // A majority had the rows of a copy that is only behind. Any other copy may have been needed
+    // for a majority, so a new leader must know that this node has lost rows.
+    let is_behind = correction.is_some_and(|correction| {
+        let position = (correction.position.last_id(), correction.previous);
+        seen < correction.id && (local.cursor.last_id, seen) < position
+    });
+    if !is_behind {
+        copies.begin_fetch()?;
+    }
+    copies.remove(name, generation)?;
+    copies.open(name, generation)?;
+    wanted.map_or(Ok(()), |run| series.store_correction(&run.to_finished()))
+}
+
+impl Connection<'_> {
+    /// Asks for the corrections of the member's copies.
+    pub(super) fn list_corrections(&mut self, leader: &Leader) -> Result<Runs, Error> {
+        if !leader.has_copies() || !leader.node.has_feature_level(feature_level::RELEASE_0_4) {
+            return Ok(Runs::new());
+        }
+        self.request_corrections(CorrectionRequest::List)
+    }
+
+    /// Continues the correction of a member's copy, and returns whether it has finished.
+    pub(super) fn continue_correction(&mut self, copy: &CopyState) -> Result<bool, Error> {
+        let key = collection_key(&copy.name, copy.generation);
+        let runs = self.request_corrections(CorrectionRequest::Continue(key))?;
+        Ok(!is_running(runs.get(&copy.generation)))
+    }
+
+    /// Sends one correction that the member lacks. Returns false if it has all.
+    pub(super) fn send_correction(&mut self, leader: &Leader) -> Result<bool, Error> {
+        let followers = leader.followers.lock();
+        let request = followers
+            .open_collections
+            .iter()
+            .find_map(|(name, opened)| {
+                let wanted = followers.own_corrections.get(&opened.generation);
+                let remote = followers.correction(self.peer, opened.generation);
+                // A copy that finishes the previous correction may be able to apply this one.
+                let must_finish = is_running(remote)
+                    && wanted.is_some_and(|run| run.correction.previous == id_of(remote));
+                (id_of(remote) != id_of(wanted) && !must_finish).then(|| {
+                    let key = collection_key(name, opened.generation);
+                    CorrectionRequest::Adopt(key, id_of(remote), wanted.cloned().map(Box::new))
+                })
+            });
+        drop(followers);
+        let Some(request) = request else {
+            return Ok(false);
+        };
+        if !leader.node.has_feature_level(feature_level::RELEASE_0_4) {
+            return Err(Error::Unavailable(
+                "a corrected collection needs release 0.4 on all nodes".to_owned(),
+            ));
+        }
+        // A former leader must not undo the corrections of its successor.
+        leader.sync()?;
+        self.request_corrections(request)?;
+        Ok(true)
+    }
+
+    fn request_corrections(&mut self, request: CorrectionRequest) -> Result<Runs, Error> {
+        let SeriesReply::Corrections(runs) =
+            self.request_series(SeriesRequest::Corrections(request))?
+        else {
+            return Err(malformed());
+        };
+        let runs = runs
+            .into_iter()
+            .map(|((_, group, backlog), run)| (Generation { group, backlog }, run));
+        Ok(runs.collect())
+    }
+}
+
+impl Followers {
+    /// Whether a member's copy is aligned with this node's.
+    pub(super) fn is_aligned(&self, node: NodeId, generation: Generation) -> bool {
+        let own = self.own_corrections.get(&generation);
+        let other = self.correction(node, generation);
+        id_of(own) == id_of(other) && !is_running(own) && !is_running(other)
+    }
+
+    fn correction(&self, node: NodeId, generation: Generation) -> Option<&Run> {
+        self.corrections.get(&node)?.get(&generation)
+    }
+
+    /// Returns the last id of a member's copy, if it is aligned with this node's.
+    fn aligned_last_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
+        let copies = self.copy_states.get(&node)?.as_ref().ok()?;
+        let copy = copies.iter().find(|copy| copy.generation == generation)?;
+        self.is_aligned(node, generation)
+            .then_some(copy.cursor.last_id)
+    }
+}
+
+impl Leader {
+    /// Tells the links about this node's last correction. Call it before the first step.
+    pub(crate) fn set_correction(&self, backlog: &BacklogView, run: Option<&Run>) {
+        let generation = self.generation(backlog.id);
+        let mut followers = self.followers.lock();
+        match run {
+            Some(run) => followers.own_corrections.insert(generation, run.clone()),
+            None => followers.own_corrections.remove(&generation),
+        };
+        drop(followers);
+        self.notify_changed(&backlog.collection);
+    }
+
+    /// Whether what was just read from this node's copy may be sent to a member.
+    pub(super) fn is_aligned(&self, node: NodeId, generation: Generation) -> bool {
+        self.followers.lock().is_aligned(node, generation)
+    }
+
+    /// Waits until a majority is at this node's position, so that a correction can begin.
+    pub(crate) fn wait_for_position(
+        &self,
+        backlog: &BacklogView,
+        position: &Progress,
+    ) -> Result<(), Error> {
+        if !self.has_copies() {
+            return Ok(());
+        }
+        let generation = self.generation(backlog.id);
+        let is_at_position = |followers: &Followers, node: NodeId| {
+            let sent = followers
+                .sent_revisions
+                .get(&node)
+                .and_then(|sent| sent.get(&generation));
+            let opened = followers.open_collections.get(&backlog.collection);
+            opened.is_some_and(|opened| sent == Some(&opened.revision))
+                && followers.aligned_last_id(node, generation) == Some(position.last_id())
+                && followers.counted_id(node, generation) == position.counted_id()
+        };
+        // An absent member can have rows of an earlier leader's entries. While this node lacks
+        // them, that member's copy would be preferred to the corrected ones.
+        let has_inherited_entries = backlog.head.is_some_and(|head| head <= backlog.recovered);
+        self.notify_changed(&backlog.collection);
+        if has_inherited_entries || !self.wait_for_voters(TIMEOUT, &is_at_position) {
+            return Err(Error::Unavailable(
+                "a majority of the virtual host's nodes has not yet caught up with the collection, \
+                 so nothing was changed: try again"
+                    .to_owned(),
+            ));
+        }
+        self.wait_until(MINORITY_TIMEOUT, &|followers| {
+            followers
+                .copy_states
+                .iter()
+                .all(|(node, report)| report.is_err() || is_at_position(followers, *node))
+        });
+        self.sync()
+    }
+
+    /// Returns whether a majority has the result of this node's correction, after a short wait.
+    pub(crate) fn wait_until_corrected(
+        &self,
+        backlog: &BacklogView,
+        correction: &Correction,
+    ) -> bool {
+        let generation = self.generation(backlog.id);
+        !self.has_copies()
+            || self.wait_for_voters(CONFIRM_TIMEOUT, &|followers, node| {
+                followers.aligned_last_id(node, generation) >= Some(correction.position.last_id())
+            })
+    }
+
+    /// Aligns a new leader's copy with the most advanced one. Afterwards, `others` has only the
+    /// aligned copies. Returns the new state of the local copy.
+    pub(super) fn align(
+        &self,
+        copies: &Copies,
+        backlog: &BacklogView,
+        local: &CopyState,
+        others: &mut Vec<(NodeId, CopyState)>,
+    ) -> Result<CopyState, Error> {
+        let name = &local.name;
+        let generation = local.generation;
+        let mut own = read(copies, name, generation)?;
+        let followers = self.followers.lock();
+        let is_open = followers
+            .open_collections
+            .get(name)
+            .is_some_and(|opened| opened.generation == generation);
+        let best = others
+            .iter()
+            .map(|(node, copy)| (copy.rank(), followers.correction(*node, generation)))
+            .chain([(local.rank(), own.as_ref())])
+            .max_by_key(|(rank, run)| (*rank, id_of(*run), !is_running(*run)));
+        let wanted = best.and_then(|(_, run)| run.cloned());
+        drop(followers);
+
+        // Once the collection is open, the links align the other copies with this one.
+        if !is_open {
+            if id_of(own.as_ref()) != id_of(wanted.as_ref()) {
+                self.sync()?;
+                adopt(
+                    copies,
+                    name,
+                    generation,
+                    id_of(own.as_ref()),
+                    wanted.as_ref(),
+                )?;
+                own = read(copies, name, generation)?;
+            }
+            let deadline = Instant::now() + TIMEOUT;
+            while is_running(own.as_ref()) && Instant::now() < deadline {
+                own = take_turn(Series::new(&copies.database(name, generation), name))?;
+            }
+            if is_running(own.as_ref()) || is_running(wanted.as_ref()) {
+                return Err(Error::Unavailable(
+                    "applying a correction: not finished yet".to_owned(),
+                ));
+            }
+        }
+        self.set_correction(backlog, own.as_ref());
+        others.retain(|(node, _)| self.is_aligned(*node, generation));
+        copies.open(name, generation)
+    }
+
+    /// Waits until a majority of the current and of the approved voters meets a condition, which
+    /// this node always does. Returns false at the timeout.
+    fn wait_for_voters(
+        &self,
+        timeout: Duration,
+        condition: &dyn Fn(&Followers, NodeId) -> bool,
+    ) -> bool {
+        let Ok(cluster) = self.cluster() else {
+            return false;
+        };
+        self.wait_until(timeout, &|followers| {
+            let is_majority = |voters: Members| {
+                voters.has_quorum(|node| node == cluster.local_id() || condition(followers, node))
+            };
+            let approved = self.leadership.approved_voters().map(Members::from_voters);
+            self.members().is_some_and(is_majority) && approved.is_none_or(is_majority)
+        })
+    }
+
+    fn wait_until(&self, timeout: Duration, condition: &dyn Fn(&Followers) -> bool) -> bool {
+        let mut followers = self.followers.lock();
+        self.changed
+            .wait_while_for(&mut followers, |followers| !condition(followers), timeout);
+        condition(&followers)
+    }
+}
+
+fn read(
+    copies: &Copies,
+    name: &CollectionName,
+    generation: Generation,
+) -> Result<Option<Run>, Error> {
+    Series::new(&copies.database(name, generation), name).correction()
+}
+
+fn parse_key(
+    (name, group, backlog): &CollectionKey,
+) -> Result<(CollectionName, Generation), Error> {
+    let generation = Generation {
+        group: *group,
+        backlog: *backlog,
+    };
+    Ok((name.parse().map_err(Error::Invalid)?, generation))
+}
+
+fn id_of(run: Option<&Run>) -> CorrectionId {
+    run.map(|run| run.correction.id).unwrap_or_default()
+}
+
+pub(super) fn is_running(run: Option<&Run>) -> bool {
+    run.is_some_and(Run::is_running)
+}

@@ -1,0 +1,168 @@
+"""Deleting readings and series, and rebuilding series."""
+
+import contextlib
+
+from cluster import Cluster
+from command_line import menzil
+from mqtt_node import Node, node  # noqa: F401
+from support import replicated_documents
+from support.collection_files import checkpoint, positions, restore
+from support.corrections import DELETE, DELETE_SERIES, REBUILD, correct
+from support.ingest import postgres, postgres_server, sink  # noqa: F401
+from support.polling import until
+from support.readings import add_user
+from support.replicated_documents import agreed_contents, ask, ready, wait_for_equal_copies
+from support.series import AT, DAY, HOUR, MINUTE, RULE, START, check, documents, fleet, send, with_times
+from test_backup import following
+from test_full_disk import small_disk  # noqa: F401
+
+ROLLUPS = ["15m", "1h", "1d"]
+WARM = {"filter": {"temp": {"$gt": 20}}}
+
+
+def set_rule(own, **changes):
+    own.api().put("ingest-rules/%2F/readings", RULE | changes)
+
+
+def without_warm(docs):
+    return [one for one in docs if one["temp"] == "error" or one["temp"] <= 20]
+
+
+def fields(api):
+    return [one["name"] for one in api.get(f"{AT}/fields")["fields"]]
+
+
+def test_deleted_readings_and_series_leave_exact_rollups(node, sink):
+    own = node(**sink)
+    api = own.api()
+    set_rule(own)
+    send(own, fleet(1, 2100))
+    first = documents(api)
+    asked = api.post(DELETE, WARM | {"dry_run": True})
+    assert asked["documents"] == len(first) - len(without_warm(first))
+    send(own, fleet(2, 50))
+    docs = without_warm(first) + documents(api)[len(first):]
+    assert correct(api, DELETE, WARM | {"last_id": asked["last_id"]})["documents"] == asked["documents"]
+    assert documents(api) == docs and api.get("collections/%2F")[0]["count"] == len(docs)
+    check(api, docs)
+
+    start, end = START + 75 * MINUTE, START + DAY + 30 * MINUTE
+    correct(api, DELETE_SERIES, {"topic": "site/s0/+", "from": start, "to": end})
+    docs = [one for one in docs if one["site"] != "s0" or not start <= one["_time"] < end]
+    correct(api, DELETE_SERIES, {"field": "air.rh"})
+    correct(api, DELETE, {"topic": "site/s1/d1"})
+    correct(api, DELETE, {"from": START + DAY + 7 * HOUR + 4 * MINUTE})
+    docs = [one for one in docs if one["_topic"] != "site/s1/d1" and one["_time"] <= START + DAY + 7 * HOUR]
+    own.crash()
+    check(own.api(), docs, ROLLUPS)
+    assert fields(own.api()) == ["temp"]
+
+
+def test_a_rebuild_applies_the_corrected_rule(node, sink):
+    own = node(**sink)
+    set_rule(own, time_field="Ts")
+    send(own, fleet(1, 200))
+    docs = with_times(documents(own.api()))
+    set_rule(own)
+    correct(own.api(), REBUILD)
+    check(own.api(), docs)
+    assert fields(own.api()) == ["air.rh", "temp"]
+
+
+def test_rollups_that_are_older_than_the_documents_are_kept(node):
+    own = node()
+    api, at = own.api(), ["readings", "--data-dir", own.data]
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": %d, "temp": %d}' % (START + n * 5 * MINUTE, n)) for n in range(30)])
+    docs = documents(api)
+    set_rule(own, max_documents=14)
+    until(lambda: len(documents(api)) == 14)
+    assert correct(api, REBUILD)["kept_rollups"] == 3
+    check(api, docs, ROLLUPS)
+
+    assert "Delete 1 document of" in menzil("documents", "delete-readings", *at, '{"temp": 29}', code=1)
+    assert "Deleted 1 document of" in menzil("documents", "delete-readings", *at, '{"temp": 29}', "--yes")
+    assert "remain in 1 rollup," in menzil("documents", "delete-readings", *at, '{"temp": 16}', "--yes", code=1)
+    check(api, docs[:29], ROLLUPS)
+    menzil("documents", "delete-series", *at, "--from", docs[15]["ts"], "--to", docs[18]["ts"], "--yes")
+    check(api, docs[:15] + docs[18:29], ROLLUPS)
+
+
+def test_a_request_affects_no_more_than_was_asked(node):
+    own = node()
+    api = own.api()
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": %d, "temp": 1}' % START)])
+    for route, body in [(DELETE, {}), (DELETE, {"topic": None}), (DELETE, {"field": "temp"}), (DELETE, {"topic": ""}),
+                        (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
+                        (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
+                        (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"})]:
+        assert api.request("POST", route, body).status == 400, (route, body)
+    for user in add_user(api, "reader", ".*"), add_user(api, "owner", "", ".*"):
+        assert user.request("POST", DELETE, {"topic": "#", "dry_run": True}).status == 401
+
+    asked = api.post(DELETE_SERIES, {"topic": "#", "dry_run": True})
+    send(own, [(topic, b'{"ts": %d, "temp": 2}' % (START + HOUR)) for topic in ("site/a/x", "site/a/y")])
+    correct(api, DELETE_SERIES, {"topic": "#", "last_id": asked["last_id"]})
+    check(api, documents(api)[1:], ROLLUPS)
+
+
+def test_a_restore_repeats_the_corrections_before_its_restore_point(node, tmp_path):
+    own, backup = node(), tmp_path / "backup"
+    set_rule(own, time_field="Ts")
+    send(own, fleet(1, 100))
+    correct(own.api(), DELETE, {"topic": "site/s0/d0"})
+    checkpoint(own)
+    with following(own, backup) as follower:
+        set_rule(own)
+        correct(own.api(), REBUILD)
+        send(own, fleet(2, 100))
+        earlier = documents(own.api())
+        own.api().put("queues/%2F/marker", {"durable": True})
+        correct(own.api(), DELETE, WARM)
+        send(own, fleet(3, 100))
+        correct(own.api(), DELETE_SERIES, {"field": "air.rh"})
+        latest = documents(own.api())
+        own.stop()
+        assert follower.wait(60) == 0
+    for docs, point in (earlier, ["--before", positions(backup, "marker")[0]]), (latest, []):
+        restore(own, backup, f"restored-{len(point)}", *point)
+        assert documents(own.api()) == docs
+        check(own.api(), with_times(docs))
+        assert ("air.rh" in fields(own.api())) == bool(point)
+
+
+def test_all_members_follow_also_one_that_was_down():
+    with Cluster(3) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"time_field": "Ts"})
+        replicated_documents.send(cluster.leader(), fleet(1, 100))
+        wait_for_equal_copies(cluster)
+        absent = cluster.followers()[0]
+        absent.kill()
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE)
+        docs = without_warm(documents(ready(cluster)))
+        for route, body in (REBUILD, {}), (DELETE, WARM), (DELETE_SERIES, {"field": "air.rh"}):
+            until(lambda route=route, body=body: ask(cluster, "POST", route, body)["state"] == "done")
+        leader = cluster.leader()
+        leader.kill()
+        absent.start()
+        assert documents(ready(cluster)) == docs and fields(ready(cluster)) == ["temp"]
+        check(ready(cluster), with_times(docs))
+        leader.start()
+        assert len(agreed_contents(cluster)["readings"]) == len(docs)
+        wait_for_equal_copies(cluster)
+
+
+def test_readings_and_series_are_deleted_on_a_full_disk(small_disk):
+    with contextlib.closing(Node(small_disk / "data", ["disk_free_limit=0", "segment_bytes=1 MiB"])) as own:
+        own.start()
+        set_rule(own)
+        send(own, [(topic, b'{"note": "%b", %b' % (b"x" * 1800, rest[1:])) for topic, rest in fleet(1, 500)])
+        docs = without_warm(documents(own.api()))
+        checkpoint(own)
+        with contextlib.suppress(OSError), (small_disk / "filler").open("wb", buffering=0) as filler:
+            while filler.write(bytes(4096)):
+                pass
+        correct(own.api(), DELETE_SERIES, {"field": "air.rh"})
+        correct(own.api(), DELETE, WARM)
+        check(own.api(), docs, ROLLUPS)
