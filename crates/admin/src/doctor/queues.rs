@@ -9,6 +9,7 @@ mod controls;
 mod dead_letters;
 mod findings;
 mod old_messages;
+mod thresholds;
 
 use std::cmp::Reverse;
 
@@ -39,6 +40,7 @@ pub(super) struct QueueCheck {
     dead_letter_sources: Vec<QueueView>,
     paused: Vec<QueueView>,
     old_messages: old_messages::OldMessageCheck,
+    thresholds: thresholds::ThresholdCheck,
 }
 
 /// What the other checks have found that explains a queue's symptoms.
@@ -85,6 +87,7 @@ impl QueueCheck {
     /// Starts an examination. `now_ms` is the time of the virtual host.
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.old_messages = old_messages::OldMessageCheck::new(now_ms);
+        self.thresholds.begin(now_ms);
         self.suspects = Vec::new();
         self.paused = Vec::new();
         self.dead_letter_sources = Vec::new();
@@ -92,6 +95,7 @@ impl QueueCheck {
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
         self.old_messages.observe(queue);
+        self.thresholds.observe(queue, now);
         if queue.is_paused {
             self.paused.push(queue.clone());
         }
@@ -140,6 +144,7 @@ impl QueueCheck {
             .retain(|_, tracker| tracker.sample.uptime_seconds == host.now);
         self.trackers.shrink_to(2 * self.trackers.len());
         std::mem::take(&mut self.old_messages).examine(host, causes, report);
+        self.thresholds.examine(host, report);
         self.paused.sort_by_key(|queue| Reverse(queue.ready));
         for queue in std::mem::take(&mut self.paused) {
             report.add_lazily(Kind::QueuePaused, host.audience(), || {

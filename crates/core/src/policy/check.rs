@@ -6,7 +6,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
 use super::error::{PolicyError, describe_value};
-use super::keys::{DELIVERY_RATE, KEYS_VALIDATED_LAST, MAX_UNACKED, PolicyKey, is_federation_key};
+use super::keys::{KEYS_IGNORED_BY_STREAMS, KEYS_VALIDATED_LAST, PolicyKey, is_federation_key};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::ErlangTerm;
 
@@ -47,7 +47,7 @@ impl PolicyRequest<'_> {
         let definition = self.check_definition();
         match (name, priority, pattern, apply_to, definition) {
             (Ok(name), Ok(priority), Ok(pattern), Ok(apply_to), Ok(definition)) => {
-                check_delivery_controls(apply_to, &definition).map_err(|error| vec![error])?;
+                check_queue_only_keys(apply_to, &definition).map_err(|error| vec![error])?;
                 Ok(PolicyDefinition {
                     name,
                     is_operator: self.is_operator,
@@ -263,12 +263,12 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError>
     }
 }
 
-/// Refuses a delivery control in a policy that can match only objects that do not support it.
-fn check_delivery_controls(apply_to: ApplyTo, definition: &Table) -> Result<(), PolicyError> {
+/// Refuses a delivery control or an alert threshold in a policy for only streams or exchanges.
+fn check_queue_only_keys(apply_to: ApplyTo, definition: &Table) -> Result<(), PolicyError> {
     if !matches!(apply_to, ApplyTo::Streams | ApplyTo::Exchanges) {
         return Ok(());
     }
-    for key in [DELIVERY_RATE, MAX_UNACKED] {
+    for key in KEYS_IGNORED_BY_STREAMS {
         if definition.find(key.as_bytes()).is_some() {
             let text = format!("{key} applies only to classic and quorum queues");
             return Err(PolicyError::new(text.clone(), text));

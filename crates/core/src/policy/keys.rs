@@ -112,6 +112,7 @@ impl PolicyKey {
                 "stream-max-segment-size-bytes",
                 "initial-cluster-size",
             ],
+            ObjectKind::Stream if self.is_ignored_by_streams() => return false,
             ObjectKind::Stream => &[
                 "expires",
                 "message-ttl",
@@ -125,16 +126,14 @@ impl PolicyKey {
                 "queue-mode",
                 "queue-master-locator",
                 "delivery-limit",
-                DELIVERY_RATE,
-                MAX_UNACKED,
                 "target-group-size",
             ],
         };
         !unsupported.contains(&self.name)
     }
 
-    pub(super) fn is_delivery_control(&self) -> bool {
-        matches!(self.name, DELIVERY_RATE | MAX_UNACKED)
+    pub(super) fn is_ignored_by_streams(&self) -> bool {
+        KEYS_IGNORED_BY_STREAMS.contains(&self.name)
     }
 
     /// Returns the equivalent exchange argument, if the key affects exchanges.
@@ -168,6 +167,10 @@ impl PolicyKey {
             }
             DELIVERY_RATE => requested.delivery_rate = DeliveryRate::parse(value),
             MAX_UNACKED => requested.unacked_max = as_unsigned(value),
+            ALERT_MAX_LENGTH => requested.thresholds_mut().length_max = as_unsigned(value),
+            ALERT_MAX_AGE => requested.thresholds_mut().age_ms_max = parse_duration_value(value),
+            ALERT_MIN_CONSUMERS => requested.thresholds_mut().consumers_min = as_unsigned(value),
+            ALERT_AFTER => requested.thresholds_mut().after_ms = as_duration_or_zero(value),
             "queue-mode" => requested.is_lazy = as_string(value) == Some(b"lazy"),
             "overflow" => requested.overflow = as_string(value).and_then(Overflow::from_name),
             "delayed-retry-type" => {
@@ -206,6 +209,10 @@ pub(super) fn is_federation_key(key: &[u8]) -> bool {
 
 fn as_unsigned(value: Value<'_>) -> Option<u64> {
     u64::try_from(value.as_integer()?).ok()
+}
+
+fn as_duration_or_zero(value: Value<'_>) -> Option<u64> {
+    as_unsigned(value).or_else(|| parse_duration_value(value))
 }
 
 /// Returns an integer value, an interval such as `7D` in milliseconds, or a rate per hour.
@@ -258,8 +265,24 @@ pub(crate) const RETAIN_BYTES: &str = "retain-bytes";
 pub(crate) const RETAIN_AGE: &str = "retain-age";
 
 /// The keys that limit the deliveries of a queue.
-pub(super) const DELIVERY_RATE: &str = "delivery-rate";
-pub(super) const MAX_UNACKED: &str = "max-unacked";
+const DELIVERY_RATE: &str = "delivery-rate";
+const MAX_UNACKED: &str = "max-unacked";
+
+/// The keys that set a queue's alert thresholds.
+const ALERT_MAX_LENGTH: &str = "alert-max-length";
+const ALERT_MAX_AGE: &str = "alert-max-age";
+const ALERT_MIN_CONSUMERS: &str = "alert-min-consumers";
+const ALERT_AFTER: &str = "alert-after";
+
+/// The keys that streams do not support, but that leave the rest of their policy in force.
+pub(super) const KEYS_IGNORED_BY_STREAMS: [&str; 6] = [
+    DELIVERY_RATE,
+    MAX_UNACKED,
+    ALERT_MAX_LENGTH,
+    ALERT_MAX_AGE,
+    ALERT_MIN_CONSUMERS,
+    ALERT_AFTER,
+];
 
 /// The key that makes a policy inherit unset keys from the next matching policy.
 pub(super) const LAYERED_KEY: &str = "layered";
@@ -269,6 +292,7 @@ pub(super) static KEYS: &[PolicyKey] = {
     use MergeRule::{ByQueueType, Fallback, Higher, Lower, Override, StricterLimit};
     const MEMORY_LIMIT_ERROR: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
+    const DURATION: &str = "milliseconds or an interval such as \"30s\" or \"5m\"";
     const COUNT: &str = "a non-negative integer";
     const POSITIVE: &str = "a positive integer";
     const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
@@ -495,6 +519,42 @@ pub(super) static KEYS: &[PolicyKey] = {
             expected: "a positive integer, such as 10",
             operator_merge_rule: Some(Lower),
             argument_merge_rule: Lower,
+        },
+        PolicyKey {
+            name: ALERT_MAX_LENGTH,
+            feature_level: RELEASE_0_4,
+            accepts: is_non_negative,
+            rabbitmq_error: "is not a valid alert-max-length value: must be a non-negative integer",
+            expected: COUNT,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Override,
+        },
+        PolicyKey {
+            name: ALERT_MAX_AGE,
+            feature_level: RELEASE_0_4,
+            accepts: |value| parse_duration_value(value).is_some(),
+            rabbitmq_error: "is not a valid alert-max-age value: must be milliseconds or an interval such as 30s or 5m",
+            expected: DURATION,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Override,
+        },
+        PolicyKey {
+            name: ALERT_MIN_CONSUMERS,
+            feature_level: RELEASE_0_4,
+            accepts: is_positive,
+            rabbitmq_error: "is not a valid alert-min-consumers value: must be a positive integer",
+            expected: POSITIVE,
+            operator_merge_rule: Some(Higher),
+            argument_merge_rule: Override,
+        },
+        PolicyKey {
+            name: ALERT_AFTER,
+            feature_level: RELEASE_0_4,
+            accepts: |value| as_duration_or_zero(value).is_some(),
+            rabbitmq_error: "is not a valid alert-after value: must be milliseconds or an interval such as 30s or 5m",
+            expected: DURATION,
+            operator_merge_rule: Some(Lower),
+            argument_merge_rule: Override,
         },
         PolicyKey {
             name: "max-age",

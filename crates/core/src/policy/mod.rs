@@ -89,13 +89,13 @@ impl Policy {
             ObjectKind::QuorumQueue,
             ObjectKind::Stream,
         ];
-        // A delivery control must not change the retention of a stream. A policy still applies to
+        // A key that streams ignore must not change their retention. A policy still applies to
         // streams after one is added, and a policy with nothing else does not apply to them.
         let has_other_keys =
-            keys().any(|key| !key.is_delivery_control() && key.name != LAYERED_KEY);
+            keys().any(|key| !key.is_ignored_by_streams() && key.name != LAYERED_KEY);
         let supports = |kind: ObjectKind| {
             keys().all(|key| {
-                key.is_supported_by(kind) || (has_other_keys && key.is_delivery_control())
+                key.is_supported_by(kind) || (has_other_keys && key.is_ignored_by_streams())
             })
         };
         Self {

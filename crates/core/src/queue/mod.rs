@@ -95,6 +95,7 @@ pub use rate::DeliveryRate;
 pub(crate) use releases::{JournalReferencesToRelease, RemovedEntryCounter};
 pub(crate) use requeuing::{DeferredRequeue, DeferredRequeues};
 pub(crate) use role::QueueRole;
+pub use settings::AlertThresholds;
 pub(crate) use settings::{
     DeadLetterSettings, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
     arguments_compared_on_redeclare, queue_type,

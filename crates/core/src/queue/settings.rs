@@ -102,6 +102,19 @@ pub(crate) struct StreamRetention {
     pub(crate) age_max: Option<u64>,
 }
 
+/// The thresholds beyond which a queue is reported. The queue itself does not act on them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct AlertThresholds {
+    /// `alert-max-length`, for ready and unsettled messages together.
+    pub length_max: Option<u64>,
+    /// `alert-max-age`.
+    pub age_ms_max: Option<u64>,
+    /// `alert-min-consumers`.
+    pub consumers_min: Option<u64>,
+    /// `alert-after`: how long the queue must stay beyond a threshold.
+    pub after_ms: Option<u64>,
+}
+
 /// A queue's settings, from its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Settings {
@@ -146,6 +159,8 @@ pub(crate) struct Settings {
     pub(crate) delivery_rate: Option<DeliveryRate>,
     /// `x-max-unacked`: the most unacknowledged deliveries of all consumers together.
     pub(crate) unacked_max: Option<u64>,
+    /// The policy keys `alert-*`, which have no arguments.
+    pub(crate) alert_thresholds: Option<Box<AlertThresholds>>,
 }
 
 impl Settings {

@@ -197,6 +197,25 @@ def captured_messages_are_replayed_after_binding(run: Repair) -> None:
     assert run.channel.queue_declare("shipping", passive=True).method.message_count == 0
 
 
+@clears("length_threshold", "age_threshold", "consumer_threshold")
+def a_queue_beyond_its_thresholds_gets_a_consumer(run: Repair) -> None:
+    exceeded = {"alert_max_length": 2, "alert_max_age": "1s", "alert_min_consumers": 1}
+    policies = {"patient": exceeded | {"alert_after": "1h"},
+                "within": {"alert_max_length": 3, "alert_max_age": "1h", "alert_after": 0},
+                "jobs": exceeded | {"alert_after": "1s"}}
+    for queue, keys in policies.items():
+        run.policy(queue, queue, **keys)
+        run.queue(queue)
+        run.send("", queue, 3)
+    findings = [run.finding(f"{measure}_threshold") for measure in ("length", "age", "consumer")]
+    assert "holds 3 messages, and has been above its `alert-max-length` of 2" in findings[0]["text"], findings
+    assert "alert-max-length" in run.follow(findings[0])
+    run.work("jobs")
+    for finding in findings:
+        run.cleared(finding)
+    run.delivered("jobs", first=6)
+
+
 @clears("queue_paused")
 def a_paused_queue_is_resumed(run: Repair) -> None:
     run.queue("emails")

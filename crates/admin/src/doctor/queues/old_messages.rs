@@ -45,7 +45,8 @@ impl OldMessageCheck {
     }
 
     /// Records a queue's dead-letter route, and the queue itself if it has an old message. Delay
-    /// queues, in which messages are meant to wait for their TTL, are left out, as are paused ones.
+    /// queues, in which messages are meant to wait for their TTL, are left out, as are paused ones
+    /// and those with their own `alert-max-age`.
     pub(super) fn observe(&mut self, queue: &QueueView) {
         if let Some((exchange, key)) = queue.dead_letter_route()
             && self.dead_letter_routes.len() < ROUTES_MAX
@@ -57,6 +58,9 @@ impl OldMessageCheck {
             && oldest.arrival.age_seconds(self.now_ms) >= OLD_SECONDS
             && !dead_letters::is_delay_queue(queue)
             && !queue.is_paused
+            && queue
+                .alert_thresholds()
+                .is_none_or(|own| own.age_ms_max.is_none())
         {
             self.queues.push(OldQueue {
                 id: queue.definition.id,

@@ -4,8 +4,8 @@ use menzil_model::{Name, Table};
 
 use super::arguments::parse_queue_arguments;
 use super::{
-    DeadLetterSettings, Deduplication, DelayedRetry, DeliveryRate, Overflow, RetryKind, Settings,
-    StreamRetention,
+    AlertThresholds, DeadLetterSettings, Deduplication, DelayedRetry, DeliveryRate, Overflow,
+    RetryKind, Settings, StreamRetention,
 };
 use crate::api::Refusal;
 
@@ -39,6 +39,7 @@ pub(crate) struct RequestedSettings {
     pub(crate) group_header: Option<Name>,
     pub(crate) delivery_rate: Option<DeliveryRate>,
     pub(crate) unacked_max: Option<u64>,
+    pub(crate) alert_thresholds: Option<Box<AlertThresholds>>,
 }
 
 impl RequestedSettings {
@@ -54,6 +55,10 @@ impl RequestedSettings {
             b"at-least-once" => Some(true),
             _ => None,
         }
+    }
+
+    pub(crate) fn thresholds_mut(&mut self) -> &mut AlertThresholds {
+        self.alert_thresholds.get_or_insert_default()
     }
 
     /// Returns the effective settings, with defaults for unspecified values.
@@ -104,6 +109,7 @@ impl RequestedSettings {
             group_header: self.group_header,
             delivery_rate: self.delivery_rate,
             unacked_max: self.unacked_max,
+            alert_thresholds: self.alert_thresholds,
         }
     }
 

@@ -10,7 +10,8 @@ use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
 use crate::queue::{
-    ConsumerLag, DeliveryControl, DeliveryRate, Overflow, Queue, QueueCounters, Settings,
+    AlertThresholds, ConsumerLag, DeliveryControl, DeliveryRate, Overflow, Queue, QueueCounters,
+    Settings,
 };
 use crate::shard::{Clients, OldestEntriesView, Queues, Shard};
 use crate::statistics::{Consumed, Publishes, QueueStorage};
@@ -88,6 +89,12 @@ impl QueueView {
     #[doc(hidden)]
     pub fn unacked_max(&self) -> Option<u64> {
         self.settings.unacked_max
+    }
+
+    /// The alert thresholds in force.
+    #[doc(hidden)]
+    pub fn alert_thresholds(&self) -> Option<&AlertThresholds> {
+        self.settings.alert_thresholds.as_deref()
     }
 
     /// Whether the queue has a length limit at which it removes its oldest messages.

@@ -220,6 +220,7 @@ impl Predictor<'_, '_> {
             single_active_consumer: _,
             delivery_rate: _,
             unacked_max: _,
+            alert_thresholds: _,
             // Storing the message restarts this period.
             expires: _,
             // These apply only after a delivery.
