@@ -3,6 +3,9 @@
 pub mod discards;
 pub mod events;
 pub mod meters;
+pub(crate) mod presence;
+pub mod system_events;
+pub mod system_topics;
 pub mod traces;
 pub mod views;
 pub(crate) mod warnings;

@@ -18,6 +18,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::monitoring::system_events::presence_loop;
 use crate::resources::monitor;
 use crate::storage::stored_clock;
 
@@ -77,6 +78,9 @@ async fn supervise_vhost_tasks(node: Arc<Node>) {
 fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(timer::timer_loop(Arc::clone(node), Arc::clone(&shard)));
+    if node.settings.mqtt_presence {
+        tasks.spawn(presence_loop(Arc::clone(node), Arc::clone(&shard)));
+    }
     tasks.spawn(sys_topics::publish_loop(Arc::clone(node), shard));
     tasks
 }

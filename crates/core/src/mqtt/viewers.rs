@@ -155,7 +155,7 @@ impl Viewers {
         }
     }
 
-    fn options(&self, id: ViewerId) -> Option<&ViewerOptions> {
+    pub(crate) fn options(&self, id: ViewerId) -> Option<&ViewerOptions> {
         Some(&self.by_id.get(&id)?.options)
     }
 }

@@ -107,7 +107,7 @@ pub use replication::handoff::{
     TransientIdentity,
 };
 pub use replication::resume::{batch_split_fact, is_resume_fact};
-pub use session::ReceiveLimits;
+pub use session::{DepartureReason, EventSubscriber, PresenceEvent, ReceiveLimits};
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
 pub use session::{
     RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,

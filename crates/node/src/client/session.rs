@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use super::{ClientError, DELETED, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection_id};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::monitoring::system_topics::rename_remote_event;
 use crate::storage::commit_log::CommitQuota;
 
 /// The session expiry interval with which MQTT keeps a session forever.
@@ -176,7 +177,13 @@ impl Session {
         Some(block.reason)
     }
 
+    /// Publishes a message. One that has the topic of an alert or a presence event is renamed.
     pub fn publish(&self, publish: &TopicPublish<'_>) {
+        let renamed = rename_remote_event(&self.node.settings, publish.topic);
+        let publish = &TopicPublish {
+            topic: renamed.as_deref().unwrap_or(publish.topic),
+            ..*publish
+        };
         self.shard.with_batch(&self.node, |batch, flush_list| {
             batch.publish_topic(self.connection, publish, flush_list);
             batch.charge_flow_control(&self.commit_quota, self.connection);

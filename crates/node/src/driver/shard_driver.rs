@@ -20,14 +20,17 @@ mod resumption;
 mod stomp;
 mod stories;
 mod stream;
+mod system_events;
 mod transfer;
 mod viewer;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_base::entropy::entropy;
 use menzil_cluster::CheckpointPosition;
+use menzil_core::viewer::ViewerId;
 use menzil_core::{
     Counters, Delay, DelaySummary, Effective, Frozen, Object, Output, QUEUES_COUNTED,
     QUEUES_PER_SCAN, QueueSummary, SessionStats, Shard, Summary, TransientIdentity,
@@ -50,7 +53,9 @@ pub use self::viewer::Viewer;
 use super::Node;
 use super::connection::ConnectionHandle;
 use super::dispatch::LockedOutbounds;
+use crate::auth::access::Identity;
 use crate::monitoring::meters::{Latencies, Meters};
+use crate::monitoring::presence::PresenceQueue;
 use crate::storage::commit_log::ShardCommitProgress;
 
 /// A virtual host's state behind its mutex, and the connections and tasks that use it.
@@ -83,6 +88,8 @@ pub struct ShardDriver {
     pub(crate) commit_waiters: Mutex<Vec<Arc<ConnectionHandle>>>,
     /// Notified when the shard's next deadline is earlier than the one its timer is set to.
     pub(crate) deadline_changed: Notify,
+    /// Notified when a presence event waits to be published.
+    pub(crate) presence_queued: Notify,
     pub(crate) latencies: Mutex<Latencies>,
     /// The output channels of in-process clients. Each item has the index whose commit it waits
     /// for.
@@ -122,6 +129,9 @@ struct State {
     /// The deadline that the timer is set to.
     timer_deadline: u64,
     meters: Meters,
+    presence: PresenceQueue,
+    /// The user of each subscription through the HTTP API.
+    viewer_identities: BTreeMap<ViewerId, Identity>,
     /// Replaces the journal once the virtual host is deleted.
     null_log: Option<crate::storage::null_log::NullLog>,
 }
@@ -151,6 +161,8 @@ impl ShardDriver {
                 parked: Vec::new(),
                 timer_deadline: u64::MAX,
                 meters: Meters::default(),
+                presence: PresenceQueue::default(),
+                viewer_identities: BTreeMap::new(),
                 null_log: None,
             }),
             is_deleted: AtomicBool::new(false),
@@ -163,6 +175,7 @@ impl ShardDriver {
             has_forced_move_fitted: AtomicBool::new(false),
             running_move_count: AtomicU64::new(0),
             commit_waiters: Mutex::default(),
+            presence_queued: Notify::new(),
             deadline_changed: Notify::new(),
             latencies: Mutex::default(),
             clients: Mutex::default(),

@@ -258,6 +258,7 @@ pub(super) fn shard_settings(
             default_policies: crate::metadata::changes::default_operator_policies(settings)?,
             disabled_features: settings.disabled_features.clone(),
             publish_interceptors: publish_interceptors(&settings.message_stamps),
+            reports_presence: settings.mqtt_presence,
             adds_sent_time: settings
                 .message_stamps
                 .iter()

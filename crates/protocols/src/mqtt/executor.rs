@@ -8,11 +8,13 @@
 use std::sync::Arc;
 
 use menzil_core::{
-    Command, PendingPublish, ReceiveLimits, Right, SessionRequest, TopicPublish, TopicRights,
+    Command, DepartureReason, PendingPublish, ReceiveLimits, Right, SessionRequest, TopicPublish,
+    TopicRights, plain_filter,
 };
 use menzil_mqtt::codec::ReasonCode;
-use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
+use menzil_mqtt::{Action, CloseReason, Fault, Login, Outgoing, Permission, Sink};
 use menzil_node::driver::connection::Resumption;
+use menzil_node::monitoring::system_topics::is_event_topic;
 
 use super::Authorization;
 use crate::connection::LazyBatch;
@@ -87,6 +89,17 @@ impl<'a> Executor<'a> {
         });
     }
 
+    #[cold]
+    fn explain_departure(&mut self, reason: &CloseReason) {
+        let connection = self.batch.connection.id;
+        if self.batch.node.settings.mqtt_presence
+            && let Some(reason) = departure_reason(reason)
+            && let Some((batch, _)) = self.batch.lock_without_yield()
+        {
+            batch.explain_departure(connection, reason);
+        }
+    }
+
     /// Unlocks the shard.
     pub(super) fn finish(self) -> Outcome {
         self.batch.finish();
@@ -137,7 +150,10 @@ impl Sink for Executor<'_> {
                 self.outcome.denied_publishes += 1;
                 self.outcome.denied_topic = topic;
             }
-            Action::Close { reason } => self.outcome.end = Some(reason),
+            Action::Close { reason } => {
+                self.explain_departure(&reason);
+                self.outcome.end = Some(reason);
+            }
         }
     }
 
@@ -221,6 +237,11 @@ impl Sink for Executor<'_> {
     }
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
+        // A shared subscription gets no events, because its members can have different rights.
+        let unshared = plain_filter(filter);
+        if unshared != filter && is_event_topic(&self.batch.node.settings, unshared) {
+            return Permission::Denied(ReasonCode::SharedNotSupported);
+        }
         let permission = self.access.may_subscribe(filter);
         if matches!(permission, Permission::Denied(_)) {
             self.outcome
@@ -246,4 +267,29 @@ impl Sink for Executor<'_> {
             .with_outbound(|outbound| Some(outbound.mqtt()?.answered()));
         answered.unwrap_or(0)
     }
+}
+
+/// Returns `None` if the shard knows the reason, or if the client never had a session.
+fn departure_reason(reason: &CloseReason) -> Option<DepartureReason> {
+    Some(match reason {
+        CloseReason::Ended(_) | CloseReason::ConnectTimeout | CloseReason::Refused(_) => {
+            return None;
+        }
+        CloseReason::Goodbye(_) => DepartureReason::Normal,
+        CloseReason::KeepAliveTimeout => DepartureReason::KeepAliveTimeout,
+        CloseReason::Stopped(ReasonCode::AdministrativeAction) => DepartureReason::Administrative,
+        CloseReason::Denied
+        | CloseReason::Stopped(ReasonCode::NotAuthorized | ReasonCode::MaximumConnectTime)
+        | CloseReason::Violated(Fault {
+            reason: ReasonCode::NotAuthorized | ReasonCode::BadCredentials,
+            ..
+        }) => DepartureReason::NotAuthorized,
+        CloseReason::Ahead
+        | CloseReason::Violated(Fault {
+            reason: ReasonCode::QuotaExceeded,
+            ..
+        }) => DepartureReason::QuotaExceeded,
+        CloseReason::Violated(_) => DepartureReason::ProtocolError,
+        CloseReason::Stopped(_) => DepartureReason::ServerUnavailable,
+    })
 }

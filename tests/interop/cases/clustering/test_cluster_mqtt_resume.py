@@ -4,6 +4,7 @@ import rawmqtt
 from cluster import Cluster
 from support.failover import STORED, Scene, delivered
 from support.polling import until
+from support.system_events import GUEST, PRESENCE, changes, event, subscribed
 
 NOT_AUTHORIZED = 0x87
 
@@ -43,3 +44,20 @@ def test_the_new_leaders_rules_apply_to_moved_clients(tmp_path):
                 client.abort()
                 until(lambda: len(strict.api("GET", "connections")) == 5 - number)
             assert delivered(watcher, 1)[0].body == b"open/will"
+
+
+def test_presence_reports_the_clients_that_a_failover_loses_and_no_others():
+    with Cluster(3, ["cluster_node_timeout_ms=5000", "mqtt_presence=true"]) as cluster:
+        scene = Scene(cluster)
+        with scene.cleanup:
+            watcher = subscribed(scene.mqtt(scene.third, **GUEST), PRESENCE)
+            staying = scene.mqtt(scene.leader, "staying")
+            scene.mqtt(scene.entry, "moved")
+            scene.move(scene.entry)
+            scene.mqtt(scene.entry, "direct", **STORED)
+            assert changes(watcher, "direct", 1) == ["connected"]
+            scene.kill_leader()
+            lost = {one["clientid"]: one["reason"] for one in (event(watcher), event(watcher))}
+            assert lost == {"moved": "server_unavailable", "direct": "server_unavailable"}
+            staying.disconnect()
+            assert changes(watcher, "staying", 1) == ["normal"]

@@ -68,9 +68,18 @@ impl Shard {
     /// Gives viewers copies of an MQTT publish.
     #[cold]
     pub(crate) fn copy_mqtt_publish_to_viewers(&mut self, now: u64, publish: &TopicPublish<'_>) {
-        let received_at = self.settings.to_wall_clock(now);
         let viewer_ids = self.viewers.matching_topic(publish.topic);
-        self.viewers.buffer_message(&viewer_ids, |bytes_max| {
+        self.copy_mqtt_publish_to(&viewer_ids, now, publish);
+    }
+
+    pub(crate) fn copy_mqtt_publish_to(
+        &mut self,
+        viewer_ids: &[ViewerId],
+        now: u64,
+        publish: &TopicPublish<'_>,
+    ) {
+        let received_at = self.settings.to_wall_clock(now);
+        self.viewers.buffer_message(viewer_ids, |bytes_max| {
             copy_publish(publish, bytes_max, received_at)
         });
     }

@@ -99,14 +99,17 @@ impl Shard {
         ids.sort_unstable();
         for id in ids {
             let session = self.queues.session_by_id(id);
-            let is_offline = session.is_some_and(|session| session.connection.is_none());
-            if !is_offline {
+            let Some(session) = session.filter(|session| session.connection.is_none()) else {
                 continue;
-            }
+            };
+            let was_connected = session.state.left_at.is_none();
             if self.resumption.pending_owner_of(id).is_some() {
                 self.handle_shared_member_disconnect(cx, id);
                 self.queues.reset_queue_timer(id);
             } else {
+                if was_connected {
+                    self.record_lost_client(id);
+                }
                 self.mark_session_offline(cx, id);
             }
         }

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::apply::item_for_retained_message;
 use super::expiry::session_expires_at;
-use super::{NO_WAIT, Sessions, WillAction};
+use super::{DepartureReason, NO_WAIT, Sessions, WillAction};
 use crate::api::Context;
 use crate::mqtt::{EndReason, RetainedSearchBudget, SessionOutput};
 use crate::queue::Queue;
@@ -168,7 +168,13 @@ impl Shard {
             let output = SessionOutput::Ended(EndReason::Administrative);
             cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
             // An expiry interval of 0 ends the session with its connection.
-            self.disconnect_session(&mut cx, client.connection, WillAction::Publish, Some(0));
+            self.disconnect_session(
+                &mut cx,
+                client.connection,
+                DepartureReason::Administrative,
+                WillAction::Publish,
+                Some(0),
+            );
         } else {
             self.end_session(&mut cx, id, WillAction::Publish);
         }

@@ -21,6 +21,7 @@ mod message;
 mod open;
 mod overtake;
 mod patterns;
+mod presence;
 mod progress;
 mod publish;
 mod qos0;
@@ -35,6 +36,7 @@ mod shared_entries;
 mod story;
 mod subscribe;
 mod system;
+mod system_events;
 mod will;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,10 +62,12 @@ pub(crate) use bridge::{
 };
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
 pub(crate) use message::message_with_amqp_fields;
+pub use presence::{DepartureReason, PresenceEvent};
 pub use replay::ReceiveLimits;
 pub use restrict::{Permitted, SessionClient};
 pub use resume::ResumedSessionClient;
 pub use system::SessionStats;
+pub use system_events::EventSubscriber;
 
 pub use menzil_model::mqtt::SessionLimit;
 
@@ -156,6 +160,8 @@ pub(crate) struct Sessions {
     retained_expiry: BTreeSet<(u64, Bytes)>,
     /// The last value of each topic under `$SYS/`.
     system: BTreeMap<Box<str>, Box<str>>,
+    /// The arrivals and departures of the current batch.
+    presence_events: Vec<PresenceEvent>,
     /// Connections to close because their sessions exceeded a limit.
     pending_disconnects: Vec<ConnectionId>,
     /// The journal index of the last record that ended a session. Every CONNACK waits for its
@@ -212,7 +218,12 @@ impl Shard {
                 } else {
                     WillAction::Discard
                 };
-                self.disconnect_session(cx, connection, will_action, expiry);
+                let reason = if self.clients.is_closed_by_broker(connection) {
+                    DepartureReason::ServerUnavailable
+                } else {
+                    DepartureReason::SocketClosed
+                };
+                self.disconnect_session(cx, connection, reason, will_action, expiry);
             }
             SessionRequest::Subscribe {
                 packet_id,

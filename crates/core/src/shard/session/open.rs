@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
-use super::{NO_WAIT, SessionSettings, Sessions, WillAction};
+use super::{DepartureReason, NO_WAIT, SessionSettings, Sessions, WillAction};
 use crate::api::Context;
 use crate::mqtt::{
     EndReason, InFlightMessage, SessionConnection, SessionOpen, SessionOutput, SessionOwner,
@@ -72,6 +72,7 @@ impl Shard {
             session_present: present.is_some(),
         };
         cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
+        self.record_presence(session_ref.id, Some(connection), None);
         self.start_session_deliveries(session_ref.id);
     }
 
@@ -143,13 +144,18 @@ impl Shard {
         }
         let queue = self.queues.by_id.get(&id);
         let client = queue.and_then(|queue| queue.role.session()?.connection);
+        let ends_session = open.clean_start || has_other_owner;
         if let Some(client) = client {
+            let reason = if ends_session {
+                DepartureReason::Discarded
+            } else {
+                DepartureReason::TakenOver
+            };
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
-            self.disconnect_session(cx, client.connection, WillAction::Publish, None);
+            self.disconnect_session(cx, client.connection, reason, WillAction::Publish, None);
         }
 
-        let ends_session = open.clean_start || has_other_owner;
         if ends_session && self.queues.by_id.contains_key(&id) {
             self.end_session(cx, id, WillAction::Publish);
         }
@@ -234,12 +240,14 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
+        reason: DepartureReason,
         will_action: WillAction,
         expiry: Option<u32>,
     ) {
         let Some(session_ref) = self.clients.session_of(connection) else {
             return;
         };
+        self.record_presence(session_ref.id, Some(connection), Some(reason));
         let is_interrupted = self.clients.is_closed_by_broker(connection);
         self.drop_connection(cx, connection);
         self.sessions.resent.remove(&connection);
@@ -326,6 +334,9 @@ impl Shard {
         let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
+        if self.resumption.pending_owner_of(id).is_some() {
+            self.record_lost_client(id);
+        }
         let session = self.queues.session(session_ref);
         let will = session.and_then(|session| session.state.will.clone());
         let had_will = session.is_some_and(|session| session.had_will);

@@ -15,7 +15,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId};
 use super::fast_path::{DirectPublish, NO_PACKET_ID};
 use super::message::build_stored_message;
 use super::progress::DeferredEffects;
-use super::{NO_WAIT, WillAction};
+use super::{DepartureReason, NO_WAIT, WillAction};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
@@ -170,7 +170,8 @@ impl Shard {
         {
             let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
             cx.send_to_mqtt_client(connection, NO_WAIT, output);
-            self.disconnect_session(cx, connection, WillAction::Publish, None);
+            let reason = DepartureReason::QuotaExceeded;
+            self.disconnect_session(cx, connection, reason, WillAction::Publish, None);
             return false;
         }
         true
@@ -464,7 +465,8 @@ impl Shard {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
                 cx.send_to_mqtt_client(connection, NO_WAIT, output);
-                self.disconnect_session(cx, connection, WillAction::Publish, None);
+                let reason = DepartureReason::QuotaExceeded;
+                self.disconnect_session(cx, connection, reason, WillAction::Publish, None);
             }
         }
     }

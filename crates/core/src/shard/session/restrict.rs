@@ -18,7 +18,7 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::{NO_WAIT, Sessions, WillAction};
+use super::{DepartureReason, NO_WAIT, Sessions, WillAction};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
@@ -310,7 +310,13 @@ impl Shard {
         if let Some(client) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
             cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
-            self.disconnect_session(&mut cx, client.connection, WillAction::Discard, None);
+            self.disconnect_session(
+                &mut cx,
+                client.connection,
+                DepartureReason::NotAuthorized,
+                WillAction::Discard,
+                None,
+            );
         }
         self.end_session(&mut cx, id, WillAction::Discard);
         self.process_pending_work(&mut cx);

@@ -6,7 +6,7 @@
 use menzil_model::fact::{RemovalReason, SessionChange};
 use menzil_model::{ConnectionId, Fact, Sequence};
 
-use super::{NO_WAIT, WillAction};
+use super::{DepartureReason, NO_WAIT, WillAction};
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, EndReason, InFlightMessage, Session, SessionOutput};
 use crate::queue::SettleContext;
@@ -46,7 +46,8 @@ impl Shard {
     fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_to_mqtt_client(connection, NO_WAIT, output);
-        self.disconnect_session(cx, connection, WillAction::Publish, None);
+        let reason = DepartureReason::ProtocolError;
+        self.disconnect_session(cx, connection, reason, WillAction::Publish, None);
     }
 
     /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL is sent once the receipt is

@@ -64,13 +64,7 @@ impl Shard {
         if previous.as_deref() == Some(value) {
             return;
         }
-        let mut route = TopicRoute::default();
-        sessions
-            .tree
-            .for_each_subscriber(topic.as_bytes(), &mut sessions.scratch, |found| {
-                route.add_recipient(found);
-            });
-        route.merge_duplicate_sessions();
+        let mut route = sessions.system_route(topic);
         self.ingest.find_ingest_queues_by_topic(
             topic.as_bytes(),
             &mut sessions.scratch,
@@ -115,22 +109,34 @@ impl Shard {
         value: &str,
         mut route: TopicRoute,
     ) {
-        route.sessions.retain(|target| {
-            let session = self
-                .queues
-                .session_unless_offline_dormant(target.session_ref());
-            session.is_some_and(|session| session.connection.is_some())
-        });
-        let publish = system_publish(topic, value);
+        route
+            .sessions
+            .retain(|target| self.has_connected_client(target));
+        self.enqueue_system_message(cx, &system_publish(topic, value), route);
+    }
+
+    pub(super) fn has_connected_client(&self, target: &SessionTarget) -> bool {
+        self.queues
+            .session_unless_offline_dormant(target.session_ref())
+            .is_some_and(|session| session.connection.is_some())
+    }
+
+    /// Returns the number of recipients that had room for the message.
+    pub(super) fn enqueue_system_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &TopicPublish<'_>,
+        mut route: TopicRoute,
+    ) -> usize {
         let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
             NO_PUBLISHER,
-            &publish,
+            publish,
             &route,
         ));
         let sessions = std::mem::take(&mut route.sessions);
-        let outgoing = RoutedPublish::from_mqtt_publish(message, &publish, sessions, &route);
+        let outgoing = RoutedPublish::from_mqtt_publish(message, publish, sessions, &route);
         let pending = PendingEntries::default();
         let mut admission = AdmissionResult::default();
         self.admission_checker()
@@ -156,6 +162,7 @@ impl Shard {
             );
         }
 
+        let entries = admission.entries.len();
         self.enqueue_message(
             cx,
             outgoing.message,
@@ -163,6 +170,7 @@ impl Shard {
             &pending,
             SourceChanges::default(),
         );
+        entries
     }
 
     /// Adds the sessions in [`QUEUES_COUNTED`] slots of the queue table, starting at `from`, to
@@ -197,6 +205,17 @@ impl Shard {
 }
 
 impl Sessions {
+    /// Returns the sessions and shared subscriptions whose filters match a topic.
+    pub(super) fn system_route(&mut self, topic: &str) -> TopicRoute {
+        let mut route = TopicRoute::default();
+        self.tree
+            .for_each_subscriber(topic.as_bytes(), &mut self.scratch, |found| {
+                route.add_recipient(found);
+            });
+        route.merge_duplicate_sessions();
+        route
+    }
+
     /// Returns the last value of each topic under `$SYS/`.
     pub(crate) fn system_topics(&self) -> impl Iterator<Item = TopicPublish<'_>> {
         self.system
@@ -205,7 +224,7 @@ impl Sessions {
     }
 }
 
-fn system_publish<'a>(topic: &'a str, value: &'a str) -> TopicPublish<'a> {
+pub(super) fn system_publish<'a>(topic: &'a str, value: &'a str) -> TopicPublish<'a> {
     TopicPublish {
         packet_id: 0,
         qos: 0,

@@ -31,6 +31,8 @@ pub struct ShardRules {
     pub publish_interceptors: Option<Box<PublishInterceptors>>,
     /// Whether the I/O driver passes deliveries through [`ShardRules::with_sent_time`].
     pub adds_sent_time: bool,
+    /// Whether the arrivals and departures of MQTT clients are recorded for the I/O driver.
+    pub reports_presence: bool,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
     /// The maximum number of messages in a transaction. It is limited because a commit cannot be

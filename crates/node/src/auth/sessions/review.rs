@@ -385,6 +385,12 @@ fn authorizes_internally(entry: &str) -> bool {
     entry.rsplit('+').next() == Some("internal")
 }
 
+/// Returns the identity of a session's client if it can be known without the client's login.
+pub(crate) fn internal_identity(node: &Node, client: &SessionClient) -> Option<Identity> {
+    (client.owner != SessionOwner::bridge() && has_internal_permissions(node, client))
+        .then(|| identity_of(node, client))
+}
+
 fn identity_of(node: &Node, client: &SessionClient) -> Identity {
     let name = client.owner.name();
     if client.owner.is_anonymous() {

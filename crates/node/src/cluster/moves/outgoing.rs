@@ -35,6 +35,7 @@ use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
+use crate::monitoring::system_events::flush_presence;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
@@ -488,8 +489,10 @@ impl Move {
         // Export: this closes the log, so the leadership cannot continue afterwards.
         let pending_export = PendingExport::begin(node, &self.plan.leadership);
         let copied_bytes = copy.as_ref().map_or(0, HandoffCopy::encoded_bytes);
-        let export =
-            move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients, copy);
+        let export = move |node: &Node, shard: &ShardDriver| {
+            flush_presence(node, shard);
+            node.shards.export(node, shard, &clients, copy)
+        };
         let ShardExport {
             export,
             log: closed_log,

@@ -233,6 +233,10 @@ impl Batch<'_> {
                 .queue_warnings(&self.driver.name, warnings);
         }
 
+        for event in self.state.shard.take_presence_events() {
+            self.queue_presence_event(&event);
+        }
+
         let (notices, after) = self.state.shard.take_notices();
         for mut notice in notices {
             let handle = notice.connection.and_then(|id| self.find_connection(id));

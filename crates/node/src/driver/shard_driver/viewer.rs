@@ -7,6 +7,7 @@ use menzil_core::TopicRights;
 use menzil_core::viewer::{ViewedMessages, ViewerId, ViewerOptions};
 
 use super::ShardDriver;
+use crate::auth::access::Identity;
 use crate::driver::Node;
 
 /// A viewer of MQTT topics. Dropping it removes the viewer from its shard.
@@ -18,9 +19,17 @@ pub struct Viewer {
 impl Viewer {
     /// Adds a viewer to the shard. The caller must have checked the permission to subscribe to the
     /// filters.
-    pub fn open(node: &Node, shard: Arc<ShardDriver>, options: ViewerOptions) -> Self {
+    pub fn open(
+        node: &Node,
+        shard: Arc<ShardDriver>,
+        identity: Identity,
+        options: ViewerOptions,
+    ) -> Self {
         let now_ms = shard.now_ms(node);
-        let id = shard.state.lock().shard.add_viewer(now_ms, options);
+        let mut state = shard.state.lock();
+        let id = state.shard.add_viewer(now_ms, options);
+        state.viewer_identities.insert(id, identity);
+        drop(state);
         Self { shard, id }
     }
 
@@ -48,6 +57,8 @@ impl Viewer {
 
 impl Drop for Viewer {
     fn drop(&mut self) {
-        self.shard.state.lock().shard.remove_viewer(self.id);
+        let mut state = self.shard.state.lock();
+        state.shard.remove_viewer(self.id);
+        state.viewer_identities.remove(&self.id);
     }
 }

@@ -50,7 +50,12 @@ impl Subscription {
     ) -> Result<(), ApiError> {
         let subscription = Arc::new(Self {
             owner_quota: Arc::clone(&request.caller.quota),
-            viewer: Viewer::open(&request.node, Arc::clone(&request.shard), options.clone()),
+            viewer: Viewer::open(
+                &request.node,
+                Arc::clone(&request.shard),
+                request.caller.identity.clone(),
+                options.clone(),
+            ),
             options,
             retained: Mutex::default(),
             polled_at: Mutex::new(Instant::now()),

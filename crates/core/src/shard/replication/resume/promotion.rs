@@ -197,6 +197,7 @@ impl Shard {
         let session = self.pending_session_of(client);
         self.remove_pending_record(cx, client);
         if let Some(id) = session {
+            self.record_lost_client(id);
             self.mark_session_offline(cx, id);
             self.handle_session_timer(cx, id);
         }
