@@ -31,6 +31,9 @@ pub(crate) struct Silence {
     pub(crate) until: u64,
     pub(crate) user: String,
     pub(crate) reason: String,
+    /// Whether the caller may change and end the silence.
+    #[serde(rename = "may_silence", skip_serializing_if = "Option::is_none")]
+    pub(crate) may_change: Option<bool>,
 }
 
 /// The silences at one moment.

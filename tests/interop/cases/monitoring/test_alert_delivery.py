@@ -71,13 +71,14 @@ def test_the_url_is_checked_and_not_printed(tmp_path):
     assert "alert_url" in refusal and SECRET not in refusal
 
 
-def test_the_alerts_of_a_deleted_virtual_host_end(node, receiver):
+def test_the_alerts_of_a_deleted_collection_end(node, receiver):
     api = node(alert_url=receiver.url).api()
     api.put("ingest-rules/%2F/readings", RULE)
     for device in "a", "b":
         send_reading(api, device, 12)
         receiver.wait(WARM + device)
-    api.delete("vhosts/%2F")
+    api.delete("ingest-rules/%2F/readings")
+    api.delete("collections/%2F/readings")
     assert "withdrawn" in receiver.wait(f"{WARM}a", "resolved")["text"]
 
 

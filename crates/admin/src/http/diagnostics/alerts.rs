@@ -146,6 +146,8 @@ impl Viewer {
                         }));
                     list.sort_and_limit();
                 }
+                // The table of a new rule has yet to be created.
+                Err(menzil_documents::Error::NotFound(_)) => {}
                 Err(error) => list.errors.push(format!(
                     "The alerts of collection '{collection}' in vhost {} are unknown: {error}.",
                     quoted(&shard.name)
@@ -170,10 +172,11 @@ impl Viewer {
             alert.details.silenced_until = silences.until(&alert.key);
             alert.details.may_silence = Some(is_allowed(access::check_silence(&user, &alert.key))?);
         }
-        for silence in silences.active.into_values() {
+        for mut silence in silences.active.into_values() {
             if self.wants_key(&silence.key)
                 && is_allowed(access::check_read_key(&user, &silence.key))?
             {
+                silence.may_change = Some(is_allowed(access::check_silence(&user, &silence.key))?);
                 list.silences.push(silence);
             }
         }
@@ -225,6 +228,7 @@ pub(crate) async fn silence(
         until: since + seconds * 1000,
         user: caller.name(),
         reason,
+        may_change: None,
     };
     change_catalog(node, caller, move |draft| silence.store(draft)).await?;
     no_content()
