@@ -106,7 +106,13 @@ test('of 1,000 devices, eight are drawn, and the list finds, selects and exports
   const now = Date.now();
   const devices = Array.from({ length: 999 }, (_, n) => [`s${n % 2}.d${n}`, { ts: now - MINUTE, celsius: n }]);
   const odd = '=1+1.<b>#';
-  await fill(broker, { series: true }, { ...Object.fromEntries(devices), [odd]: { ts: now - 30 * HOUR, celsius: -5 } });
+  await fill(broker, { series: true }, { ...Object.fromEntries(devices), [odd]: { ts: now - HOUR, celsius: -5 } });
+  // Silence is measured by arrival, which a test cannot move into the past.
+  const latest = await broker.api('GET', 'series/%2F/fleet/latest?field=celsius');
+  await page.route(/\/latest\?[^&]*$/, async (route) => {
+    const json = latest.map((one) => (one.topic === odd ? { ...one, received_at: now - 30 * HOUR } : one));
+    await route.fulfill({ json });
+  });
   await open(FLEET);
   const list = page.getByRole('region', { name: 'Devices' });
   await expect(chartOf(page)).toContainText('Showing 8 of 1,000 devices');
@@ -114,7 +120,7 @@ test('of 1,000 devices, eight are drawn, and the list finds, selects and exports
   await expect(legend(page).first()).toHaveText('s0.d998');
   await list.getByLabel('s1.d997').check();
   await button(page, 'Silent 1 day (1)').click();
-  await expect(cells(page, 'Devices', 'Age')).toHaveText(['30 h']);
+  await expect(cells(page, 'Devices', 'Since last arrival')).toHaveText(['30 h']);
   await list.getByLabel(odd).check();
   await page.reload();
   await expect(legend(page)).toHaveText(['s1.d997', odd]);

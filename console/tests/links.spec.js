@@ -161,3 +161,34 @@ test('the question for a shovel with its own queue covers later messages', async
   await button(page, 'Delete').click();
   await expect(page.getByRole('dialog')).toContainText('all messages that it holds by then');
 });
+
+test('links: an HTTP shovel keeps its secrets when edited, and no page shows them', async ({ page, broker, open }) => {
+  await open('#/links');
+  await button(page, 'Add a shovel').click();
+  await page.getByLabel('Name', { exact: true }).fill('hook');
+  await page.getByLabel('Source queue').fill('events');
+  await page.getByLabel('Destination URI').fill(`${broker.url}hush`);
+  await page.getByLabel('Signature secret').fill('hush-signature');
+  await button(page, '+ Add').click();
+  await page.getByLabel('Name 1 of Request headers').fill('X-Key');
+  await page.getByLabel('Value of X-Key').fill('hush-key');
+  await button(page, 'Add shovel').click();
+  await link(page, 'hook').click();
+  await button(page, 'Edit').click();
+  await page.getByLabel('Concurrent requests').fill('4');
+  await button(page, '+ Add').click();
+  await page.getByLabel('Name 2 of Request headers').fill('X-Site');
+  await page.getByLabel('Value of X-Site').fill('north');
+  await button(page, 'Save').click();
+  await expect(figure(page, 'dest-concurrency')).toHaveText('4');
+  expect(await page.content()).not.toContain('hush');
+  expect((await broker.api('GET', 'definitions')).parameters[0].value).toMatchObject({
+    'dest-uri': `${broker.url}hush`,
+    'dest-signature-secret': 'hush-signature',
+    'dest-headers': { 'X-Key': 'hush-key', 'X-Site': 'north' },
+  });
+  await navigate(page, 'Definitions');
+  await page.getByRole('link', { name: 'Parameters' }).click();
+  await expect(table(page, 'virtual host parameters')).toContainText(`${broker.url}***`);
+  expect(await page.content()).not.toContain('hush');
+});

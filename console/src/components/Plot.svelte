@@ -19,6 +19,12 @@
     values: Values[];
     /** For each series, the lower and upper edge of a band around it. */
     bands?: [Values, Values][];
+    /** Values that get a horizontal line. */
+    limits?: { label: string; value: number }[];
+    /** Periods that are shaded. */
+    periods?: [number, number][];
+    /** The ends of a measurement's axis. One that is undefined follows the values and limits. */
+    extent?: (number | undefined)[];
     /** The first and last time of the axis. */
     span: [number, number];
     format: (value: number) => string;
@@ -43,6 +49,9 @@
     times,
     values,
     bands,
+    limits = [],
+    periods = [],
+    extent = [],
     span,
     format,
     scale,
@@ -88,10 +97,16 @@
         sync: { key: 'charts' },
         points: { size: (_, line) => (line > 2 * banded.length ? 5 : 0) },
       },
-      hooks: { setCursor: [(chart) => void (cursor = chart.cursor.idx)], setSelect: [zoom] },
+      hooks: {
+        setCursor: [(chart) => void (cursor = chart.cursor.idx)],
+        setSelect: [zoom],
+        drawAxes: [(chart) => untrack(() => drawLimits(chart, color('lost')()))],
+      },
       scales: {
         x: { range: () => untrack(() => span) },
-        y: isMeasurement ? {} : { range: (_, __, max) => [0, Math.max(max * 1.1, isBytes ? 1024 : 2)] },
+        y: isMeasurement
+          ? { range: (_, min, max) => untrack(() => measuredRange(min, max)) }
+          : { range: (_, __, max) => [0, Math.max(max * 1.1, isBytes ? 1024 : 2)] },
       },
       axes: [
         {
@@ -131,6 +146,41 @@
     return () => made.destroy();
   }
 
+  function measuredRange(min: number | null, max: number | null): uPlot.Range.MinMax {
+    const [low = -Infinity, high = Infinity] = extent;
+    const all = [min, max, ...extent, ...limits.map(({ value }) => value)]
+      .filter((value) => typeof value === 'number')
+      .filter((value) => low <= value && value <= high);
+    if (!all.length) return [null, null];
+    const padded = uPlot.rangeNum(Math.min(...all), Math.max(...all), 0.1, true);
+    return [extent[0] ?? padded[0], extent[1] ?? padded[1]];
+  }
+
+  function drawLimits(chart: uPlot, color: string): void {
+    const { ctx } = chart;
+    const { left, top, width, height } = chart.bbox;
+    ctx.save();
+    ctx.beginPath();
+    ctx.rect(left, top, width, height);
+    ctx.clip();
+    ctx.fillStyle = `${color}1c`;
+    for (const [start, end] of periods) {
+      const x = chart.valToPos(start, 'x', true);
+      ctx.fillRect(x, top, Math.max(1, chart.valToPos(end, 'x', true) - x), height);
+    }
+    ctx.strokeStyle = color;
+    ctx.lineWidth = devicePixelRatio;
+    ctx.setLineDash([7 * devicePixelRatio, 4 * devicePixelRatio]);
+    ctx.beginPath();
+    for (const { value } of limits) {
+      const y = Math.round(chart.valToPos(value, 'y', true)) + 0.5;
+      ctx.moveTo(left, y);
+      ctx.lineTo(left + width, y);
+    }
+    ctx.stroke();
+    ctx.restore();
+  }
+
   function zoom(chart: uPlot): void {
     const { left, width } = chart.select;
     if (!width) return;
@@ -164,7 +214,10 @@
   }
 
   $effect(() => plot?.setSize({ width, height }));
-  $effect(() => plot?.setData([times, ...(bands?.flat() ?? []), ...values]));
+  $effect(() => {
+    void [limits, periods, extent];
+    plot?.setData([times, ...(bands?.flat() ?? []), ...values]);
+  });
 </script>
 
 <section class="card" aria-label={title}>
@@ -216,6 +269,12 @@
                 ? format(value ?? 0)
                 : '–'}
           </b>
+        </li>
+      {/each}
+      {#each limits as { label }, at (at)}
+        <li>
+          <svg style:color="var(--lost)" width="18" height="8" aria-hidden="true"><path d="M0 4h7m4 0h7" /></svg>
+          <span class="muted">{label}</span>
         </li>
       {/each}
       {#if onzoom && typeof cursor === 'number'}<li class="muted">at {time(times[cursor] ?? 0)}</li>{/if}

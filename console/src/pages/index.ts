@@ -9,6 +9,7 @@ export { default as User } from './admin/User.svelte';
 export { default as Users } from './admin/Users.svelte';
 export { default as VirtualHost } from './admin/VirtualHost.svelte';
 export { default as VirtualHosts } from './admin/VirtualHosts.svelte';
+export { default as Alerts } from './alerts/Alerts.svelte';
 export { default as Channel } from './clients/Channel.svelte';
 export { default as Channels } from './clients/Channels.svelte';
 export { default as Connection } from './clients/Connection.svelte';

@@ -44,11 +44,11 @@
 <nav id="menu" aria-label="Pages" class={{ showsMenu }}>
   {@render link('', 'Overview')}
   {#each groups as group (group)}
-    <button class="group" aria-expanded={!folded.has(group)} onclick={() => toggle(group)}>
-      {group}<Icon path={folded.has(group) ? 'M10 8l4 4-4 4' : 'M8 10l4 4 4-4'} />
-    </button>
+    {#if group}<button class="group" aria-expanded={!folded.has(group)} onclick={() => toggle(group)}>
+        {group}<Icon path={folded.has(group) ? 'M10 8l4 4-4 4' : 'M8 10l4 4 4-4'} />
+      </button>{/if}
     {#each offered.filter((section) => section.group === group) as { path, title } (path)}
-      {@render link(path, title, folded.has(group))}
+      {@render link(path, title, !!group && folded.has(group))}
     {/each}
   {/each}
   <a href="api/docs" hidden={folded.has('More')}><Icon path={iconOf('api')} />HTTP API</a>
@@ -105,7 +105,7 @@
     flex: none;
     justify-content: space-between;
     min-height: 24px;
-    margin-top: 6px;
+    margin-top: 3px;
     padding: 0 4px 0 8px;
     border: 0;
     color: var(--muted);

@@ -2,6 +2,7 @@
 
 const ICONS: Record<string, string> = {
   '': 'M4 4h6v8H4zM14 4h6v4h-6zM14 12h6v8h-6zM4 16h6v4H4z',
+  alerts: 'M4 17h16l-2-3V9A6 6 0 0 0 6 9v5zM10 21h4',
   queues: 'M3 7h18v10H3zM9 7v10M15 7v10',
   streams: 'M3 7q4.5-4 9 0t9 0M3 12q4.5-4 9 0t9 0M3 17q4.5-4 9 0t9 0',
   exchanges: 'M3 12h8l6-6h4M11 12l6 6h4M11 12h10',

@@ -9,7 +9,7 @@ export interface Section {
   /** The first part of the address, and the name of its icon in `icons.ts`. */
   path: string;
   title: string;
-  /** Its heading in the navigation. `More` starts folded. */
+  /** Its heading in the navigation, or empty for none. `More` starts folded. */
   group: string;
   /** The tag that a user needs. */
   tag?: Tag;
@@ -20,6 +20,7 @@ export interface Section {
 
 // prettier-ignore
 export const SECTIONS: Section[] = [
+  { group: '', path: 'alerts', title: 'Alerts', list: 'Alerts' },
   { group: 'Routing', path: 'queues', title: 'Queues', list: 'Queues', one: ['Queue', 'vhost', 'name'] },
   { group: 'Routing', path: 'streams', title: 'Streams', list: 'Streams' },
   { group: 'Routing', path: 'exchanges', title: 'Exchanges', list: 'Exchanges', one: ['Exchange', 'vhost', 'name'] },

@@ -7,7 +7,7 @@
   import Form from '../../components/Form.svelte';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
-  import { lossOf, masked } from './link';
+  import { lossOf, withoutSecrets } from './link';
   import RowActions from './RowActions.svelte';
 
   const globals = liveList('/api/global-parameters', () => ({}), { pageSize: 20 });
@@ -15,7 +15,7 @@
   let form = $state<{ name: string; text: string }>();
 
   function shown({ value }: { value: unknown }): string {
-    const text = JSON.stringify(value, (_, part: unknown) => (typeof part === 'string' ? masked(part) : part));
+    const text = JSON.stringify(value, withoutSecrets);
     return text.length > 200 ? `${text.slice(0, 200)}…` : text;
   }
 

@@ -19,6 +19,15 @@ export function lossOf({ component, value }: Pick<Schema['Parameter'], 'componen
   return `${LINK_SOURCE_LOSS} Otherwise, the messages that it has not moved stay at the source.`;
 }
 
+/** A replacer for `JSON.stringify` that masks passwords, and the path, headers and secret of an HTTP destination. */
+export function withoutSecrets(key: string, value: unknown): unknown {
+  if (key === 'dest-headers' || key === 'dest-signature-secret') return '***';
+  if (key === 'dest-uri' && Array.isArray(value)) return value.map((uri) => withoutSecrets(key, uri));
+  if (typeof value !== 'string') return value;
+  if (key !== 'dest-uri' || !/^\s*https?:/i.test(value)) return masked(value);
+  return URL.canParse(value) ? `${new URL(value).origin}/***` : '***';
+}
+
 /** Masks a URI's password, even if the scheme is missing. The login ends at the last `@`, as for the server. */
 export function masked(text: string): string {
   return text.replace(/(:\/\/[^:]*:|^[\w.-]+:(?!\/\/)).*@/s, '$1***@').replace(/([?&]password=)[^&]*/g, '$1***');

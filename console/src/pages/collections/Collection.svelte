@@ -82,6 +82,7 @@
         figures={[
           { label: 'Documents', value: typeof size === 'number' ? count(size) : 'Unknown' },
           { label: 'Size', value: typeof sizeBytes === 'number' ? bytes(sizeBytes) : 'Unknown' },
+          ...(collection.series_bytes ? [{ label: 'Rollups', value: bytes(collection.series_bytes) }] : []),
           { label: 'Backlog', value: count(backlog), tone: backlog > 0 && !!error && 'warn' },
           { label: 'Refused', value: count(refused), tone: refused > 0 && 'warn' },
           { label: 'Dropped', value: count(dropped), tone: dropped > 0 && 'lost' },

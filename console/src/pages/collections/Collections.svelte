@@ -72,6 +72,13 @@
               value: (c) => c.bytes,
               isUnknown: (c) => typeof c.bytes !== 'number',
             },
+            {
+              title: 'Rollups',
+              as: bytes,
+              sort: 'series_bytes',
+              value: (c) => c.series_bytes,
+              hidden: !collections.data?.items.some((c) => c.series_bytes),
+            },
             { title: 'Backlog', as: count, sort: 'backlog', value: (c) => c.backlog, tone: (c) => !!c.error && 'warn' },
             { title: 'Refused', as: count, sort: 'refused', value: (c) => c.refused, tone: () => 'warn' },
             { title: 'Dropped', as: count, sort: 'dropped', value: (c) => c.dropped, tone: () => 'lost' },

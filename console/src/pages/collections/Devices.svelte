@@ -7,7 +7,7 @@
   import { csv, download } from '../../lib/download';
   import { count, duration, measured, time } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
-  import { choose, order, silence, SILENCES, type Latest } from './devices';
+  import { arrivalOf, choose, order, silence, SILENCES, type Latest } from './devices';
   import { naturalOf, PAGE_ROWS } from './query.svelte';
   import { LINES_MAX, type Device } from './series';
 
@@ -16,7 +16,7 @@
 
   const pages = $derived(Math.ceil(rows.length / PAGE_ROWS));
   const page = $derived(Math.max(1, Math.min(naturalOf(route.get('page')), pages)));
-  const ageOf = (device: Device): number => of.atMs - device.time;
+  const ageOf = (device: Device): number => of.atMs - arrivalOf(device);
   const silences = $derived(
     SILENCES.map(({ id, title, ageMs }) => ({
       id,
@@ -78,12 +78,7 @@
       { title: 'Topic', sort: 'topic', cell: device },
       // As text, a zero is shown like any other value.
       { title: 'Latest value', sort: 'value', as: measured, value: (d) => String(d.value) },
-      {
-        title: 'Age',
-        sort: 'age',
-        as: (ms) => (ms < -60_000 ? `${duration(-ms)} ahead` : duration(ms)),
-        value: (d) => String(ageOf(d)),
-      },
+      { title: 'Since last arrival', sort: 'age', as: duration, value: (d) => String(ageOf(d)) },
       { title: 'Device time', value: (d) => time(d.time) },
     ]}
     empty="No devices match."

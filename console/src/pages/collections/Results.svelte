@@ -9,7 +9,7 @@
   import { save, type Exported } from './export';
   import { PAGE_ROWS } from './query.svelte';
   import RowDialog from './RowDialog.svelte';
-  import { BROKER_FIELDS, cellOf, deviceTimeOf, pathsOf, shortened, type Row } from './rows';
+  import { BROKER_FIELDS, cellOf, deviceTimeOf, pathsOf, shortenedPath, type Row } from './rows';
 
   interface Props {
     rows: Row[];
@@ -51,7 +51,7 @@
     isExporting = false;
   }
 
-  function column(path: string, title = shortened(path, 32)): Column<Row> {
+  function column(path: string, title = shortenedPath(path, 32)): Column<Row> {
     return {
       title,
       as: 'name',

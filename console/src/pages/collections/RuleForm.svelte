@@ -10,6 +10,8 @@
   import NameField from '../admin/NameField.svelte';
   import { exists } from '../admin/request.svelte';
   import { current, RETENTION, retentionOf, ROLLUP_RETENTION, rollupRetentionOf, type Rule } from './collection';
+  import RuleList from './RuleList.svelte';
+  import RulePreview from './RulePreview.svelte';
 
   interface Props {
     vhost: string;
@@ -22,6 +24,18 @@
   let { vhost, collection = '', existing, onclose }: Props = $props();
 
   const ROUTE = '/api/ingest-rules/{vhost}/{name}';
+  const DEVICE_TEXTS = [
+    ['timezone', 'Time zone', 'For times without an offset, such as Europe/Istanbul.'],
+    ['device_field', 'Device field', 'Names the device, if several share a topic.'],
+    ['split_path', 'Split at', 'The path of an array of readings.'],
+  ] as const;
+  /** The doctor suggests these options unless they are false. */
+  const DEVICE_FLAGS = [
+    ['text_numbers', 'Numbers as text'],
+    ['booleans', 'Booleans'],
+    ['arrays', 'Short arrays'],
+    ['senml', 'SenML'],
+  ] as const;
 
   const before = untrack(() => existing);
   const rule = $state(
@@ -31,22 +45,27 @@
       ...before,
       exchange: before?.exchange ?? '',
       overflow: before?.overflow ?? null,
+      fields: before?.fields ?? [],
+      alerts: before?.alerts ?? [],
     })),
   );
   let isTopic = $state(!before || !!before.topic);
 
   /** A cleared check box leaves its field out, unless the rule had it as false. */
-  const flag = (name: 'keep_headers' | 'split' | 'series'): boolean | undefined =>
+  const flag = (name: 'keep_headers' | 'split' | 'series' | 'drop_repeats'): boolean | undefined =>
     rule[name] || (before?.[name] === false ? false : undefined);
   const ageHint = (seconds: number | null | undefined): string => (seconds ? duration(seconds * 1000) : 'No limit');
   const hadSeriesLimits = !!before && !!(before.series_max || rollupRetentionOf(before));
+  const hadDeviceOptions =
+    !!(before?.fields || before?.drop_repeats || before?.max_lateness_seconds) ||
+    [...DEVICE_TEXTS, ...DEVICE_FLAGS].some(([name]) => before?.[name]);
 
-  async function save(): Promise<void> {
+  const body = $derived.by((): Rule => {
     const { topic, exchange, binding_key, ...rest } = rule;
     const name = rule.name || rule.collection;
     // An empty binding key that the rule had is not the default, `#`.
     const key = binding_key || (before?.binding_key === '' ? '' : undefined);
-    const body = {
+    return {
       ...rest,
       vhost,
       name,
@@ -54,10 +73,26 @@
       time_field: rule.time_field || undefined,
       topic_levels: rule.topic_levels || undefined,
       keep_headers: flag('keep_headers'),
-      split: flag('split'),
+      // These options imply `split`, and the server refuses them beside false.
+      split: rule.split_path || rule.senml ? rule.split || undefined : flag('split'),
       series: flag('series'),
+      ...Object.fromEntries(DEVICE_TEXTS.map(([name]) => [name, rule[name] || undefined])),
+      drop_repeats: flag('drop_repeats'),
+      max_lateness_seconds: rule.max_lateness_seconds ?? undefined,
+      fields: filled(rule.fields),
+      alerts: filled(rule.alerts),
       ...(isTopic ? { topic } : { exchange, binding_key: key }),
     };
+  });
+
+  /** Leaves out the keys whose inputs are empty, and a list without items. */
+  function filled<Item extends object>(items: Item[]): Item[] | undefined {
+    const entries = items.map((item) => Object.entries(item).filter(([, value]) => (value ?? '') !== ''));
+    return items.length ? entries.map((own) => Object.fromEntries(own) as Item) : undefined;
+  }
+
+  async function save(): Promise<void> {
+    const { name } = body;
     if (!before && (await exists(api.get(ROUTE, { vhost, name })))) {
       throw new Error(`A rule named ${name} exists. Choose another name.`);
     }
@@ -145,6 +180,61 @@
         <input type="checkbox" bind:checked={rule.series} /> Keep series of each topic's numeric fields
       </label>
     </div>
+    <details open={hadDeviceOptions}>
+      <summary>Devices' clocks and payloads</summary>
+      <div class="stack">
+        <div class="fields">
+          {#each DEVICE_TEXTS as [name, label, hint] (name)}
+            <Field {label} {hint}>
+              <input class="mono" spellcheck="false" autocapitalize="off" bind:value={rule[name]} />
+            </Field>
+          {/each}
+          <Field label="Max lateness in seconds" hint="An older time is replaced by the arrival time.">
+            <input type="number" min="1" bind:value={rule.max_lateness_seconds} />
+          </Field>
+          {#each DEVICE_FLAGS as [name, label] (name)}
+            <Field {label}>
+              <select bind:value={() => rule[name] ?? null, (value) => (rule[name] = value ?? undefined)}>
+                <option value={null}>Default (report)</option>
+                <option value={true}>Read (true)</option>
+                <option value={false}>Ignore (false)</option>
+              </select>
+            </Field>
+          {/each}
+        </div>
+        <label class="check">
+          <input type="checkbox" bind:checked={rule.drop_repeats} /> Count a repeated reading only once
+        </label>
+        <RuleList
+          label="Valid readings"
+          hint="If you list fields, only those become series, and values outside their range are skipped. The name * stands for all others."
+          noun="field"
+          bind:items={rule.fields}
+          inputs={[
+            ['name', 'Name', 'text'],
+            ['min', 'Minimum', 'number'],
+            ['max', 'Maximum', 'number'],
+          ]}
+        />
+      </div>
+    </details>
+    <RulePreview {vhost} rule={body} />
+    {#if rule.series || rule.alerts.length}
+      <RuleList
+        label="Alerts"
+        hint="An alert applies to each device. Give it a field with a limit, or a time of silence."
+        noun="alert"
+        bind:items={rule.alerts}
+        inputs={[
+          ['name', 'Name', 'text'],
+          ['field', 'Field', 'text'],
+          ['silent_seconds', 'Seconds of silence', 'number'],
+          ['above', 'Above', 'number'],
+          ['below', 'Below', 'number'],
+          ['for_seconds', 'Seconds outside', 'number'],
+        ]}
+      />
+    {/if}
     {#if rule.series || hadSeriesLimits}
       <fieldset>
         <legend>Max age of the series' rollups, in seconds</legend>
@@ -190,6 +280,10 @@
 </Dialog>
 
 <style>
+  details > div {
+    margin-top: 8px;
+  }
+
   .options {
     display: grid;
     gap: 4px;

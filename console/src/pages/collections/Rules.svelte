@@ -29,10 +29,10 @@
     },
   );
 
-  function remove({ name, collection }: Rule): void {
+  function remove({ name, collection, alerts }: Rule): void {
     confirm({
       title: `Delete rule ${name}?`,
-      text: `Its messages are no longer stored in ${collection}, and its limits no longer apply. The documents stay.`,
+      text: `Its messages are no longer stored in ${collection}, and its limits ${alerts?.length ? 'and alerts ' : ''}no longer apply. The documents stay.`,
       action: 'Delete rule',
       run: () => api.delete('/api/ingest-rules/{vhost}/{name}', { vhost, name }).then(() => toast(`Deleted ${name}.`)),
     });
@@ -55,6 +55,11 @@
       title: 'Series',
       value: (r) => (r.series ? ['On', rollupRetentionOf(r)].filter(Boolean).join(': ') : ''),
       hidden: rules.every((r) => !r.series),
+    },
+    {
+      title: 'Alerts',
+      value: (r) => r.alerts?.map(({ name }) => name).join(', '),
+      hidden: rules.every((r) => !r.alerts?.length),
     },
     { title: 'Backlog limit', as: count, value: (r) => r.backlog_max ?? shared(r, 'backlog_max') ?? 1_000_000 },
     { title: 'Overflow', value: (r) => r.overflow ?? shared(r, 'overflow') ?? 'refuse' },

@@ -6,8 +6,8 @@
   import { route } from '../../lib/route.svelte';
   import { chosenOf, listed } from './devices';
   import Devices from './Devices.svelte';
-  import { queried, type Target } from './query.svelte';
-  import { shortened } from './rows';
+  import { queried, repeatQueries, type Target } from './query.svelte';
+  import { shortened, shortenedPath } from './rows';
   import { devicesOf, fieldsOf, LINES_MAX, TOGETHER, type Span } from './series';
   import SeriesChart from './SeriesChart.svelte';
 
@@ -23,7 +23,9 @@
   });
   const about = $derived(typeof described.data === 'object' ? described.data : undefined);
   const names = $derived(about?.fields.toSorted((a, b) => b.topics - a.topics).map(({ name }) => name) ?? []);
-  const field = $derived(route.get('field') || (names[0] ?? ''));
+  // An update does not replace the field that the page opened with.
+  let opened: string | undefined;
+  const field = $derived(route.get('field') || ((opened = names.find((name) => name === opened) ?? names[0]) ?? ''));
   const topic = $derived(route.get('topic'));
   const by = $derived([TOGETHER, ...(about?.levels ?? [])].find((one) => one === route.get('by')) ?? 'topic');
 
@@ -32,6 +34,8 @@
     const timer = setTimeout(() => runs++, RETRY_MS);
     return () => clearTimeout(timer);
   });
+
+  repeatQueries(() => runs++);
 
   const latest = queried(async (signal) => {
     if (!about || !names.length) return undefined;
@@ -49,9 +53,11 @@
 {#if names.length || error}
   <div class="row controls">
     <Field label="Field">
-      <select bind:value={() => field, (field) => route.set({ field, page: undefined })}>
+      <select
+        bind:value={() => field, (field) => route.set({ field, page: undefined, low: undefined, high: undefined })}
+      >
         {#each new Set([...names.slice(0, OFFERED_MAX), field]) as name (name)}
-          <option value={name}>{shortened(name, 40)}</option>
+          <option value={name}>{shortenedPath(name, 40)}</option>
         {/each}
       </select>
     </Field>

@@ -1,14 +1,28 @@
 <!-- @component A field by device time: the average of each line, in a band from minimum to maximum. -->
 <script lang="ts">
+  import { messageOf } from '../../api';
   import Plot from '../../components/Plot.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import { csv, download } from '../../lib/download';
   import { count, duration, measured, plural, time, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import type { Latest } from './devices';
+  import { covered, excursionsOf, limitsOf, spanReader } from './excursions';
+  import Excursions from './Excursions.svelte';
   import { naturalOf, queried, type Target } from './query.svelte';
-  import { shortened } from './rows';
-  import { aligned, LINES_MAX, linesOf, millisecondsOf, TIME_ZONE, TOGETHER, type Lines, type Span } from './series';
+  import { shortenedPath } from './rows';
+  import {
+    aligned,
+    fittedLinesOf,
+    LINES_MAX,
+    linesOf,
+    millisecondsOf,
+    SPAN_MIN_MS,
+    TIME_ZONE,
+    TOGETHER,
+    type Lines,
+    type Span,
+  } from './series';
   import { RANGES } from './timeline';
 
   interface Props {
@@ -22,8 +36,9 @@
 
   let { target, of, by, topics, isChosen }: Props = $props();
 
-  const SPAN_MIN_MS = 10_000;
   const TIME_MAX = Date.UTC(9000, 0);
+  /** The default range, which ends at the latest reading of the devices that are drawn. */
+  const RECENT = { id: '', title: 'Recent', lengthMs: 7 * 86_400_000 };
   const CUSTOM = { id: 'custom', title: 'Custom' };
 
   // These are numbers and strings, so that other changes of the address do not repeat the query.
@@ -32,14 +47,39 @@
   const preset = $derived(RANGES.find(({ id }) => id === route.get('range')));
   const drawn = $derived(JSON.stringify(by === 'topic' ? topics : []));
   const isCustom = $derived(from < to);
+  const isDrawn = ({ topic }: { topic: string }): boolean => by !== 'topic' || topics.includes(topic);
+  const latestTime = $derived(of.devices.filter(isDrawn).reduce((latest, { time }) => Math.max(latest, time), 0));
   const span = $derived.by((): Span => {
     if (isCustom) return [from, to];
     if (preset?.ageMs) return [of.atMs - preset.ageMs, of.atMs];
-    return [Math.min(of.stored[0], of.stored[1] - SPAN_MIN_MS), of.stored[1]];
+    const end = preset ? of.stored[1] : latestTime + 1;
+    const start = Math.max(of.stored[0], preset ? 0 : end - RECENT.lengthMs);
+    return [Math.min(start, end - SPAN_MIN_MS), end];
   });
+  /** Changes with what the user has asked for, but not with an update. */
+  const view = $derived(JSON.stringify([of.field, of.topic, by, drawn, from, to, preset?.id]));
+  const chosen = $derived(isChosen ? drawn : '[]');
 
-  const chart = queried((signal) =>
-    linesOf(target, { field: of.field, topic: of.topic, by, topics: JSON.parse(drawn), span }, signal),
+  const chart = queried(async (signal) => {
+    const { field, topic } = of;
+    const read = isCustom || preset?.ageMs ? linesOf : fittedLinesOf;
+    // A silence starts after the latest reading, so only a custom range limits the end.
+    const range = { from: String(span[0]), to: isCustom ? String(to) : undefined };
+    const asked = view;
+    const [lines, report] = await Promise.all([
+      read(target, { field, topic, by, topics: JSON.parse(drawn), span }, signal),
+      excursionsOf(target, { field, topic, ...range }, JSON.parse(chosen), signal).catch(messageOf),
+    ]);
+    return { ...lines, report, view: asked };
+  });
+  const shown = $derived(isCustom ? span : (chart.data?.selection.span ?? span));
+  const report = $derived(typeof chart.data?.report === 'object' ? chart.data.report : undefined);
+  const spanOf = $derived(spanReader(of));
+  const outside = $derived(report?.excursions.filter((one) => !one.silent_seconds && isDrawn(one)).map(spanOf) ?? []);
+  const [low, high] = $derived(
+    ['low', 'high']
+      .map((end) => parseFloat(route.get(end)))
+      .map((value) => (Number.isFinite(value) ? value : undefined)),
   );
 
   let typed = $derived({ from: local(span[0]), to: local(span[1]) });
@@ -54,14 +94,14 @@
   }
 
   function zoom(factor: number): void {
-    const [middle, half] = [(span[0] + span[1]) / 2, (factor * (span[1] - span[0])) / 2];
+    const [middle, half] = [(shown[0] + shown[1]) / 2, (factor * (shown[1] - shown[0])) / 2];
     // Zooming out adds no future times.
     const excess = Math.max(0, middle + half - Math.max(span[1], of.stored[1], of.atMs));
     show(middle - half - excess, middle + half - excess);
   }
 
   function select(range: string | undefined): void {
-    if (range === CUSTOM.id) show(...span);
+    if (range === CUSTOM.id) show(...shown);
     else route.go(route.with({ range, from: undefined, to: undefined }));
   }
 
@@ -94,7 +134,11 @@
 </script>
 
 <div class="row">
-  <RangePicker ranges={[...RANGES, CUSTOM]} selected={isCustom ? CUSTOM.id : (preset?.id ?? 'all')} onselect={select} />
+  <RangePicker
+    ranges={[RECENT, ...RANGES, CUSTOM]}
+    selected={isCustom ? CUSTOM.id : (preset?.id ?? RECENT.id)}
+    onselect={select}
+  />
   {#if isCustom}
     <form class="row" {onsubmit}>
       {#each [['from', 'From'], ['to', 'To']] as const as [end, label] (end)}
@@ -110,6 +154,20 @@
       <button>Apply</button>
     </form>
   {/if}
+  <div class="row end">
+    <span class="muted small">Vertical axis</span>
+    {#each [['low', 'Minimum'], ['high', 'Maximum']] as const as [end, label] (end)}
+      <input
+        class="axis"
+        type="number"
+        step="any"
+        aria-label="{label} of the vertical axis"
+        placeholder={label.slice(0, 3)}
+        value={route.get(end)}
+        onchange={({ currentTarget }) => route.set({ [end]: currentTarget.value })}
+      />
+    {/each}
+  </div>
 </div>
 {#if chart.error}
   <p class="notice lost" role="alert">The chart failed: {visible(chart.error)}</p>
@@ -122,18 +180,26 @@
       Retention has deleted some readings of this time range, so the chart is incomplete.
     </p>
   {/if}
-  <div aria-busy={chart.isRunning}>
+  {#if result.lines.some(({ buckets }) => buckets.some((bucket) => bucket.approximate))}
+    <p class="notice" role="status">
+      Older periods are approximate, because the rollups that remain do not begin at the same times as the periods in {TIME_ZONE}.
+    </p>
+  {/if}
+  <div aria-busy={result.view !== view}>
     <Plot
-      title={shortened(result.selection.field, 60)}
+      title={shortenedPath(result.selection.field, 60)}
       series={result.lines.map(({ label }, at) => ({ label: visible(label), color: `series-${at + 1}` }))}
       {times}
       {values}
       {bands}
+      limits={limitsOf(report?.alerts ?? [], result.selection.field)}
+      periods={covered(outside, [start, end])}
+      extent={(low ?? -Infinity) < (high ?? Infinity) ? [low, high] : []}
       span={[Math.min(start, times[0] ?? start), end]}
       format={measured}
       scale="measurement"
       height={300}
-      note={chart.isRunning ? 'Loading…' : times.length ? undefined : 'No readings in this time range'}
+      note={result.view !== view ? 'Loading…' : times.length ? undefined : 'No readings in this time range'}
       onzoom={show}
     >
       {#snippet tools()}
@@ -146,6 +212,20 @@
       <p class="muted small">{extentOf(result)} Drag across the chart to zoom. Times are in {TIME_ZONE}.</p>
     </Plot>
   </div>
+  {#if !report}
+    <p class="notice warn" role="status">
+      <b>The limits and excursions are unknown:</b>
+      {visible(String(result.report))}
+    </p>
+  {:else if report.excursions.length || report.alerts.some(({ field }) => !field || field === result.selection.field)}
+    <Excursions name={target.name} {report} range={[start, end]} {spanOf} />
+  {/if}
 {:else}
   <p class="empty" aria-busy="true">Loading…</p>
 {/if}
+
+<style>
+  .axis {
+    width: 88px;
+  }
+</style>

@@ -4,7 +4,7 @@
   import { count, duration, measured, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { queried, type Target } from './query.svelte';
-  import { BROKER_FIELDS, deviceTimeOf, pathsOf, shortened, type Row } from './rows';
+  import { BROKER_FIELDS, deviceTimeOf, pathsOf, shortenedPath, type Row } from './rows';
   import { timelineOf, type Search, type Timeline } from './timeline';
 
   /** The numeric fields of `rows` are offered. */
@@ -50,7 +50,7 @@
       <select aria-label="Value to chart" bind:value={() => field, (chart) => route.set({ chart })}>
         <option value="">Number of documents</option>
         {#each new Set([...numeric.slice(0, OFFERED_MAX), ...(field ? [field] : [])]) as path (path)}
-          <option value={path}>{shortened(path, 40)}</option>
+          <option value={path}>{shortenedPath(path, 40)}</option>
         {/each}
       </select>
       {#if stepMs}<span class="muted small">per {duration(stepMs)}{byDevice ? ' of device time' : ''}</span>{/if}

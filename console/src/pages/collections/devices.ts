@@ -28,13 +28,18 @@ export function order(): string {
   return /^-?(topic|value|age)$/.test(route.get('sort')) ? route.get('sort') : 'topic';
 }
 
+/** When a device's last reading arrived. A leader that runs release 0.3.0 reports only the device's time. */
+export function arrivalOf({ received_at, time }: Device): number {
+  return received_at ?? time;
+}
+
 export function listed(devices: Device[], atMs: number): Device[] {
   const [text, { ageMs }] = [route.get('find').toLowerCase(), silence()];
   const [key, sign] = [order().replace('-', ''), order().startsWith('-') ? -1 : 1];
   const difference = (a: Device, b: Device): number =>
-    key === 'topic' ? byName(a.topic, b.topic) : key === 'value' ? a.value - b.value : b.time - a.time;
+    key === 'topic' ? byName(a.topic, b.topic) : key === 'value' ? a.value - b.value : arrivalOf(b) - arrivalOf(a);
   return devices
-    .filter(({ topic, time }) => atMs - time >= ageMs && topic.toLowerCase().includes(text))
+    .filter((device) => atMs - arrivalOf(device) >= ageMs && device.topic.toLowerCase().includes(text))
     .sort((a, b) => sign * difference(a, b));
 }
 

@@ -1,6 +1,7 @@
-// Queries on collections. They can be expensive, so each runs once and is not kept current.
+// Queries on collections. They can be expensive, so each runs once unless its page calls `repeatQueries`.
 
 import { address, messageOf, session } from '../../api';
+import { stream } from '../../api/stream.svelte';
 import type { Path } from '../../api/types';
 import { bytes } from '../../lib/format';
 import { partsOf } from './rows';
@@ -14,6 +15,14 @@ export const PAGE_ROWS = 50;
 
 /** The console stops reading a response here. The largest document has 16 MiB. */
 const RESPONSE_BYTES_MAX = 20 << 20;
+
+/** The pause before queries are repeated is this many times their duration, within these limits. */
+const PAUSE_FACTOR = 10;
+const PAUSE_MS_MIN = 5000;
+const PAUSE_MS_MAX = 300_000;
+
+/** The number of running queries, and the time from which they may be repeated. */
+const load = { running: 0, repeatAt: 0 };
 
 interface Answer {
   json: string;
@@ -38,7 +47,7 @@ export function queried<T>(run: (signal: AbortSignal) => Promise<T>): Outcome<T>
     const abort = new AbortController();
     const end = (outcome: typeof ended) => abort.signal.aborted || ([ended, isRunning] = [outcome, false]);
     isRunning = true;
-    run(abort.signal).then(
+    paced(run(abort.signal)).then(
       (data) => end({ data }),
       (error: unknown) => end({ error: messageOf(error) }),
     );
@@ -55,6 +64,31 @@ export function queried<T>(run: (signal: AbortSignal) => Promise<T>): Outcome<T>
       return isRunning;
     },
   };
+}
+
+async function paced<T>(query: Promise<T>): Promise<T> {
+  const start = performance.now();
+  load.running++;
+  try {
+    return await query;
+  } finally {
+    const now = performance.now();
+    const pause = Math.min(Math.max(PAUSE_FACTOR * (now - start), PAUSE_MS_MIN), PAUSE_MS_MAX);
+    load.running--;
+    load.repeatAt = Math.max(load.repeatAt, now + pause);
+  }
+}
+
+/** Calls `repeat` after each pause between the page's queries, unless the page is hidden or its updates are paused. */
+export function repeatQueries(repeat: () => void): void {
+  $effect(() => {
+    load.repeatAt = 0;
+    const timer = setInterval(() => {
+      const isWatched = !document.hidden && !stream.isPaused && !stream.lostAt && !session.isExpired;
+      if (isWatched && !load.running && performance.now() >= load.repeatAt) repeat();
+    }, 1000);
+    return () => clearInterval(timer);
+  });
 }
 
 /** The body is text, so that the server gets a query as it was typed. */

@@ -92,6 +92,11 @@ export function shortened(text: string, length: number): string {
   return visible(text.length > length ? `${text.slice(0, length)}…` : text);
 }
 
+/** Shortens a dotted path at the front, because paths usually differ at the end. */
+export function shortenedPath(path: string, length: number): string {
+  return visible(path.length > length ? `…${path.slice(-length)}` : path);
+}
+
 /** A string has quotes only if it would look like another type, because filters tell `"5"` from `5`. */
 export function cellOf(json: string): string {
   const isPlain = json.startsWith('"') && !/^"(|true|false|null|-?\d+(\.\d+)?([eE][+-]?\d+)?|\s+)"$|^"[[{]/.test(json);

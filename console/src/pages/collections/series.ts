@@ -15,6 +15,8 @@ export const LINES_MAX = 8;
 /** The value of `by` that gives one line for all devices. It cannot be the name of a level. */
 export const TOGETHER = '*';
 
+export const SPAN_MIN_MS = 10_000;
+
 export const TIME_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 /** The periods of one line, and of all groups in one response. */
@@ -52,7 +54,7 @@ export interface Lines {
 /** Undefined continues a line, and null interrupts it. */
 type Values = (number | null | undefined)[];
 
-async function get<P extends `${typeof ROUTE}${'' | '/fields' | '/latest'}`>(
+export async function get<P extends `${typeof ROUTE}${'' | '/fields' | '/latest' | '/excursions'}`>(
   path: P,
   parameters: Parameters<'get', P>,
   signal: AbortSignal,
@@ -91,8 +93,7 @@ export async function linesOf(target: Target, selection: Selection, signal: Abor
     result.lines.push({ label: topic || 'All devices', buckets: await read(topic) });
   } else if (by === 'topic') {
     for (const label of topics) {
-      // A routing key can contain the wildcard characters of a filter.
-      const buckets = await read(label.replace(/[^/]+/g, (level) => (/[+#]/.test(level) ? '+' : level)));
+      const buckets = await read(filterOf(label));
       result.lines.push({ label, buckets: buckets.filter((bucket) => bucket.topic === label) });
     }
   } else {
@@ -107,6 +108,21 @@ export async function linesOf(target: Target, selection: Selection, signal: Abor
     }));
   }
   return result;
+}
+
+/** As `linesOf`, but the span starts at the first reading if a quarter of the chart would otherwise be empty. */
+export async function fittedLinesOf(target: Target, selection: Selection, signal: AbortSignal): Promise<Lines> {
+  const result = await linesOf(target, selection, signal);
+  const [from, to] = selection.span;
+  const first = Math.min(...result.lines.map(({ buckets }) => buckets[0]?.time ?? Infinity));
+  const start = Math.min(first, to - SPAN_MIN_MS);
+  if (first === Infinity || result.isTruncated || start - from < (to - from) / 4) return result;
+  return linesOf(target, { ...selection, span: [start, to] }, signal);
+}
+
+/** A filter that matches a topic. It can match others too, because a routing key can contain wildcard characters. */
+export function filterOf(topic: string): string {
+  return topic.replace(/[^/]+/g, (level) => (/[+#]/.test(level) ? '+' : level));
 }
 
 /** Orders `s2` before `s10`. */

@@ -2,6 +2,8 @@
 <script lang="ts">
   import { untrack } from 'svelte';
   import { api } from '../../api';
+  import { entriesOf, tableOf } from '../../components/arguments';
+  import ArgumentsField from '../../components/ArgumentsField.svelte';
   import Dialog from '../../components/Dialog.svelte';
   import Field from '../../components/Field.svelte';
   import Form from '../../components/Form.svelte';
@@ -9,7 +11,7 @@
   import { toast } from '../../lib/feedback.svelte';
   import { LINK_SOURCE_LOSS } from '../../lib/losses';
   import { exists } from '../admin/request.svelte';
-  import { changes, FIELDS, joined, split, type Definition } from './definition';
+  import { changes, FIELDS, joined, split, type Definition, type HttpKeys } from './definition';
   import { KINDS } from './link';
 
   interface Props {
@@ -24,8 +26,21 @@
   const PATH = '/api/parameters/{component}/{vhost}/{name}';
   const URI = 'amqp://USER:PASSWORD@HOST/VHOST';
   const before = untrack(() => edited?.definition ?? {});
-  const hasPasswords = /:\*\*\*@|password=\*\*\*/.test(JSON.stringify(before));
-  const form = $state({ name: '', ...untrack(() => split(before, FIELDS[kind])) });
+  const hasPasswords = /:\*\*\*@|password=\*\*\*|["/]\*\*\*"/.test(JSON.stringify(before));
+  const {
+    'dest-concurrency': concurrency,
+    'dest-timeout': timeout,
+    'dest-signature-secret': secret,
+    'dest-headers': headers,
+    ...rest
+  } = before as HttpKeys;
+  const isHttpUri = (uri: unknown): boolean => typeof uri === 'string' && /^https?:/i.test(uri);
+  const form = $state({
+    name: '',
+    ...untrack(() => split(isHttpUri(before['dest-uri']) ? rest : before, FIELDS[kind])),
+  });
+  const http = $state({ concurrency, timeout, secret, headers: entriesOf(headers) });
+  const isHttp = $derived(isHttpUri(form.fields['dest-uri']));
 
   async function add(value: Definition): Promise<void> {
     const key = { component: kind === 'shovel' ? kind : 'federation-upstream', vhost, name: form.name };
@@ -37,6 +52,13 @@
 
   async function save(): Promise<void> {
     const value = joined(form.fields, form.others);
+    if (isHttp) {
+      delete value['dest-queue'];
+      value['dest-concurrency'] ??= http.concurrency ?? undefined;
+      value['dest-timeout'] ??= http.timeout ?? undefined;
+      value['dest-signature-secret'] ??= http.secret || undefined;
+      if (http.headers.length) value['dest-headers'] ??= tableOf(http.headers);
+    }
     if (kind === 'shovel')
       for (const uri of ['src-uri', 'dest-uri']) value[uri] ??= `amqp:///${encodeURIComponent(vhost)}`;
     if (edited) {
@@ -82,10 +104,32 @@
     {#if kind === 'shovel'}
       {#each [['Source', 'src'], ['Destination', 'dest']] as [title, side] (side)}
         <div class="fields">
-          {@render field(`${title} URI`, `${side}-uri`, `${URI}, or empty for this virtual host`)}
-          {@render field(`${title} queue`, `${side}-queue`, 'Declared if it is missing')}
+          {@render field(
+            `${title} URI`,
+            `${side}-uri`,
+            `${URI}, ${side === 'dest' ? 'https://HOST/PATH, ' : ''}or empty for this virtual host`,
+          )}
+          {#if side === 'src' || !isHttp}{@render field(
+              `${title} queue`,
+              `${side}-queue`,
+              'Declared if it is missing',
+            )}{/if}
         </div>
       {/each}
+      {#if isHttp}
+        <div class="fields">
+          <Field label="Concurrent requests" hint="With more than one, messages can arrive out of order">
+            <input type="number" min="1" placeholder="1" bind:value={http.concurrency} />
+          </Field>
+          <Field label="Timeout in seconds">
+            <input type="number" min="1" placeholder="30" bind:value={http.timeout} />
+          </Field>
+          <Field label="Signature secret" hint="Optional. Each request is signed with it">
+            <input class="mono" autocomplete="off" spellcheck="false" bind:value={http.secret} />
+          </Field>
+        </div>
+        <ArgumentsField label="Request headers" bind:entries={http.headers} />
+      {/if}
     {:else if kind === 'upstream'}{@render field('URI', 'uri', URI)}{/if}
     <Field
       label={kind === 'upstream_set' ? 'Members' : 'Other keys'}
@@ -100,7 +144,9 @@
         runs with your permissions.
       {:else if edited}
         After a change it reconnects, and runs with your permissions.
-        {#if hasPasswords}<code>***</code> keeps the stored password, also for another host.{/if}
+        {#if hasPasswords}<code>***</code> keeps the stored {isHttp
+            ? 'path or secret'
+            : 'password, also for another host'}.{/if}
       {:else if kind === 'shovel'}
         The shovel starts at once, and also takes every later message until you delete it. To move only what a queue
         holds now, use its page.

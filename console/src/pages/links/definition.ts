@@ -9,6 +9,14 @@ export const FIELDS = {
   upstream_set: [],
 } satisfies Record<string, string[]>;
 
+/** The keys that have a field if a shovel's destination is an HTTP address. */
+export interface HttpKeys {
+  'dest-concurrency'?: number | null;
+  'dest-timeout'?: number | null;
+  'dest-signature-secret'?: string;
+  'dest-headers'?: Record<string, unknown>;
+}
+
 /** A key whose value is not one text, such as a list of URIs, stays among the other keys. */
 export function split(definition: Definition, keys: string[]): { fields: Record<string, string>; others: string } {
   const own = keys.filter((key) => typeof definition[key] === 'string');

@@ -1,27 +1,46 @@
-<!-- @component The findings of `menzil doctor`, each with its fix and links to where it is made. -->
-<script lang="ts">
-  import { session, type Schema } from '../../api';
+<!-- @component The findings of `menzil doctor` or alerts, each with its fix and links to where it is made. -->
+<script lang="ts" module>
+  import type { Schema } from '../../api';
+
+  /** The fields that findings and alerts share. */
+  type Common = Pick<Schema['Finding'], 'vhost' | 'object' | 'text' | 'routing_key' | 'connection' | 'link'> &
+    Record<'kind' | 'severity' | 'object_type', string> & { fix?: string | null };
+</script>
+
+<script lang="ts" generics="Finding extends Common">
+  import type { Snippet } from 'svelte';
+  import { session } from '../../api';
   import Advice from '../../components/Advice.svelte';
   import { plural, visible } from '../../lib/format';
   import { href, route, to } from '../../lib/route.svelte';
   import CollectionLink from './CollectionLink.svelte';
 
-  type Finding = Schema['Finding'];
-
   interface Props {
     findings: Finding[];
     /** Whether some virtual hosts could not be examined. */
     isPartial?: boolean;
+    noun?: string;
+    /** How many are shown at first. */
+    shown?: number;
+    details?: Snippet<[Finding]>;
+    buttons?: Snippet<[Finding]>;
   }
 
-  let { findings, isPartial = false }: Props = $props();
+  let { findings, isPartial = false, noun = 'finding', shown = 3, details, buttons }: Props = $props();
 
-  const SHOWN = 3;
-  const ABOUT_COLLECTIONS = ['collection_backlog', 'unreadable_payloads', 'series_limit'];
+  const ABOUT_COLLECTIONS = [
+    'collection_backlog',
+    'unreadable_payloads',
+    'series_limit',
+    'series_paused',
+    'device_clock',
+    'skipped_values',
+    'alert_field_missing',
+  ];
   let showsAll = $state(false);
   const serious = $derived(findings.filter(({ severity }) => severity === 'serious').length);
 
-  function links({ object_type, object, routing_key, connection, ...finding }: Finding): [string, string][] {
+  function links({ object_type, object, routing_key, connection, ...finding }: Common): [string, string][] {
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
     if (ABOUT_COLLECTIONS.includes(finding.kind)) return all;
@@ -47,27 +66,29 @@
   }
 </script>
 
-<p class="unseen" role="status">{serious ? plural(serious, 'serious finding') : ''}</p>
+<p class="unseen" role="status">{serious ? plural(serious, `serious ${noun}`) : ''}</p>
 {#if findings.length}
-  <section aria-label="Findings">
-    {#each showsAll ? findings : findings.slice(0, SHOWN) as finding, at (`${at} ${finding.kind}`)}
+  <section aria-label={noun === 'alert' ? 'Alerts' : 'Findings'}>
+    {#each showsAll ? findings : findings.slice(0, shown) as finding, at (`${at} ${finding.kind}`)}
       <article class={finding.severity === 'serious' ? 'lost' : 'warn'}>
         <span class="badge">{finding.severity === 'serious' ? 'Serious' : 'Warning'}</span>
         <div class="text">
           <p>{visible(finding.text)}</p>
-          <p class="muted"><Advice text={finding.fix} /></p>
+          {#if finding.fix}<p class="muted"><Advice text={finding.fix} /></p>{/if}
+          {#if details}<p class="muted">{@render details(finding)}</p>{/if}
         </div>
         <div class="row">
           {#each links(finding) as [label, address] (label)}<a class="button small" href={address}>{label}</a>{/each}
           {#if ABOUT_COLLECTIONS.includes(finding.kind)}
             <CollectionLink vhost={finding.vhost ?? ''} name={finding.object} />
           {/if}
+          {@render buttons?.(finding)}
         </div>
       </article>
     {/each}
-    {#if findings.length > SHOWN}
+    {#if findings.length > shown}
       <button class="quiet" aria-expanded={showsAll} onclick={() => (showsAll = !showsAll)}>
-        {showsAll ? 'Show fewer findings' : `Show ${plural(findings.length - SHOWN, 'more finding')}`}
+        {showsAll ? `Show fewer ${noun}s` : `Show ${plural(findings.length - shown, `more ${noun}`)}`}
       </button>
     {/if}
   </section>

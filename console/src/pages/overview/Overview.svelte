@@ -5,7 +5,7 @@
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import TrafficCharts from '../../components/TrafficCharts.svelte';
-  import { bytes, count, duration, growth, rateOf, visible } from '../../lib/format';
+  import { bytes, count, duration, growth, plural, rateOf, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { ownListeners, ownNode } from '../../lib/nodes';
   import { href, route } from '../../lib/route.svelte';
@@ -19,6 +19,9 @@
   let { diagnosis }: { diagnosis: Live<Schema['Diagnosis']> } = $props();
 
   const overview = live('/api/overview', () => ({ vhost: route.vhost, ...samples('lengths', 'msg_rates') }));
+  const alerts = live('/api/alerts', () => ({ vhost: route.vhost }));
+  // The other alerts are among the findings.
+  const onReadings = $derived(alerts.data?.alerts.filter(({ kind }) => kind === 'reading') ?? []);
   const nodes = live('/api/nodes', () => (session.has('monitoring') ? {} : undefined));
   const top = (sort: string) =>
     live('/api/queues/{vhost}', () => ({
@@ -52,10 +55,18 @@
   {/snippet}
   {#snippet actions()}<RangePicker />{/snippet}
 
+  {#if onReadings[0]}
+    <p class="notice lost">
+      <a href={href(['alerts'])}>
+        {alerts.data?.omitted ? 'At least ' : ''}{plural(onReadings.length, 'alert')} on readings
+      </a>:
+      {visible(onReadings[0].text)}
+    </p>
+  {/if}
   <Loaded of={diagnosis} what="virtual host">
     {#snippet children({ findings })}<Findings
         {findings}
-        isPartial={!!overview.missing || !!overview.error}
+        isPartial={!!overview.missing || !!overview.error || onReadings.length > 0 || !!alerts.data?.errors.length}
       />{/snippet}
   </Loaded>
   <Loaded of={overview} what="virtual host">

@@ -45,6 +45,7 @@
   {#if topic}topic <Name text={topic} />
   {:else if end.queue}queue <Name text={end.queue} />
   {:else if typeof end.exchange === 'string'}exchange <Name text={exchangeName(end.exchange)} />
+  {:else if /^https?:/i.test(end.uri)}the HTTP server
   {:else}its own exchange{/if}
   {end.vhost ? 'in virtual host' : 'at'}
   <Name text={end.vhost ?? end.uri} />
