@@ -10,7 +10,7 @@
 
 mod catch_up;
 mod connection;
-mod corrections;
+pub(crate) mod corrections;
 mod followers;
 mod link;
 mod message;

@@ -4,6 +4,7 @@
 //! series. The journal then follows in increments, called rounds. Changes of indexes and ingest
 //! rules are sent before each round.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use menzil_documents::cutter::Cutter;
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
 use menzil_documents::series::alerts::AlertPosition;
-use menzil_documents::series::correction::Run;
+use menzil_documents::series::correction::{CorrectionId, Run};
 use menzil_documents::series::{Position, Series, StablePages};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::metadata::ingest_rules;
@@ -24,6 +25,7 @@ use menzil_node::metadata::ingest_rules;
 use super::copies::{POLL_INTERVAL, TIMEOUT, stored_sequence};
 use super::frame::{Frame, Indexes, Key, ROW_OVERHEAD_BYTES, RuleChange, Snapshot};
 use crate::Ingest;
+use crate::cluster::corrections::ask_leader;
 use crate::rules::Rules;
 
 /// How long the first listing of indexes waits for a database connection.
@@ -121,8 +123,11 @@ impl<'a> Sender<'a> {
             let collections = sender.collections(&vhost)?;
             let recorded = sender.record_index_changes(&vhost, FIRST_LIST_TIMEOUT);
             sender.default_if_damaged(&vhost, recorded)?;
+            // The journal's checkpoint can be past a correction that this member has yet to get.
+            let corrections = LazyCell::new(|| ask_leader(ingest, &vhost.name).unwrap_or_default());
             for collection in &collections {
-                let is_sent = sender.send_snapshot(&vhost, collection, send)?;
+                let correction = corrections.get(collection.as_str()).copied();
+                let is_sent = sender.send_snapshot(&vhost, collection, correction, send)?;
                 if is_sent {
                     snapshots += 1;
                 }
@@ -366,22 +371,32 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Waits until this node's copy has the result of its last correction, and returns that
-    /// correction. A member's copy may have been emptied for it.
-    fn finished_correction(&self, vhost: &Vhost, name: &CollectionName) -> io::Result<Option<Run>> {
+    /// Waits until this node's copy has the result of the correction `wanted` or a later one, and
+    /// returns that correction. A member's copy may have been emptied for it.
+    fn finished_correction(
+        &self,
+        vhost: &Vhost,
+        name: &CollectionName,
+        wanted: Option<CorrectionId>,
+    ) -> io::Result<Option<Run>> {
         let deadline = Instant::now() + TIMEOUT;
-        while let Some(run) = self.read_correction(vhost, name)? {
-            let has_rows = self.ingest.node.cluster.is_none()
-                || stored_sequence(self.ingest, &vhost.name, name)? > 0;
-            if has_rows && !run.is_running() {
-                return Ok(Some(run));
+        loop {
+            match self.read_correction(vhost, name)? {
+                None if wanted.is_none() => return Ok(None),
+                Some(run) if Some(run.correction.id) >= wanted && !run.is_running() => {
+                    let has_rows = self.ingest.node.cluster.is_none()
+                        || stored_sequence(self.ingest, &vhost.name, name)? > 0;
+                    if has_rows {
+                        return Ok(Some(run));
+                    }
+                }
+                Some(_) | None => {}
             }
             if Instant::now() >= deadline {
                 return Err(being_corrected(name));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(None)
     }
 
     /// Sends the rows and series of a collection. Returns false, and sends nothing, if it has no
@@ -390,6 +405,7 @@ impl<'a> Sender<'a> {
         &self,
         vhost: &Vhost,
         name: &CollectionName,
+        leaders_correction: Option<CorrectionId>,
         send: &SendFrame<'_>,
     ) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
@@ -400,7 +416,7 @@ impl<'a> Sender<'a> {
         if self.ingest.is_being_deleted(&vhost.name) {
             return Ok(false);
         }
-        let correction = self.finished_correction(vhost, name)?;
+        let correction = self.finished_correction(vhost, name, leaders_correction)?;
         let mut next = read_page(0)?;
         let Some((cursor, _)) = next else {
             return Ok(false);

@@ -8,6 +8,7 @@
 //! majority is at its position, so the copies that are emptied are a minority.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::{Members, NodeId};
@@ -16,14 +17,18 @@ use menzil_documents::Error;
 use menzil_documents::series::correction::{Correction, CorrectionId, Run};
 use menzil_documents::series::{Progress, Series};
 use menzil_documents::sink::{Copies, CopyState, Generation};
-use menzil_model::CollectionName;
+use menzil_model::{CollectionName, Name};
 use menzil_node::feature_level;
+use menzil_peers::{FRAME_BYTES_MAX, read_frame, write_frame};
 use serde::{Deserialize, Serialize};
 
 use super::Leader;
 use super::connection::{Connection, malformed};
 use super::followers::{Followers, TIMEOUT};
+use super::message::{Address, Reply, Request};
 use super::series::{CollectionKey, SeriesReply, SeriesRequest, collection_key};
+use super::service::SERVICE;
+use crate::Ingest;
 use crate::corrections::take_turn;
 
 /// How long the writer waits for a majority before other collections get a turn.
@@ -69,6 +74,41 @@ pub(super) fn handle_request(
         }
     }
     Ok(SeriesReply::Corrections(runs))
+}
+
+/// Asks the leader of a virtual host for the last correction of each collection. Returns `None`
+/// unless another node leads and answers, because a backup must also work without a quorum.
+pub(crate) fn ask_leader(ingest: &Ingest, vhost: &Name) -> Option<BTreeMap<String, CorrectionId>> {
+    let cluster = ingest.node.cluster.as_ref()?;
+    let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
+    if leader == cluster.local_id() || !ingest.node.has_feature_level(feature_level::RELEASE_0_4) {
+        return None;
+    }
+    let request = Request::Series(SeriesRequest::Corrections(CorrectionRequest::List).into());
+    let frame = request.encode(&Address {
+        vhost: vhost.clone(),
+        group: cluster.group_of(vhost.as_bytes())?.0,
+        location: ingest.store.location(),
+    });
+    let peers = Arc::clone(&cluster.peers);
+    let round_trip = async move {
+        let mut stream = Box::new(peers.open(leader, SERVICE).await.ok()?);
+        write_frame(&mut stream, &frame).await.ok()?;
+        read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()
+    };
+    let reply =
+        cluster.block_on(async { tokio::time::timeout(TIMEOUT, round_trip).await.ok()? })??;
+    let Reply::Series(reply) = Reply::decode(&reply)? else {
+        return None;
+    };
+    let SeriesReply::Corrections(runs) = *reply else {
+        return None;
+    };
+    Some(
+        runs.into_iter()
+            .map(|((name, ..), run)| (name, run.correction.id))
+            .collect(),
+    )
 }
 
 /// Makes `wanted` the last correction of a copy, if its last correction is still `seen`.

@@ -13,7 +13,9 @@ use menzil_node::cluster::state::Cluster;
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 
 use super::cluster_id;
+use super::corrections::CorrectionRequest;
 use super::message::{Address, Reply, Request};
+use super::series::SeriesRequest;
 use crate::Ingest;
 
 pub(super) const SERVICE: &str = "collections";
@@ -55,7 +57,12 @@ fn answer(
     address: &Address,
     request: Request,
 ) -> Result<Reply, Error> {
-    check_address(ingest, cluster, address).map_err(Error::Unavailable)?;
+    // A member's backup also asks the leader for its corrections.
+    let lists_corrections = matches!(&request, Request::Series(request)
+        if matches!(**request, SeriesRequest::Corrections(CorrectionRequest::List)));
+    if !lists_corrections {
+        check_address(ingest, cluster, address).map_err(Error::Unavailable)?;
+    }
     let vhost = text_of(address.vhost.as_bytes());
     let Some(copies) = ingest.store.copies(&vhost, &cluster_id(cluster)) else {
         // With PostgreSQL there are no copies, and only the check above matters.

@@ -132,7 +132,7 @@ def test_a_restore_repeats_the_corrections_before_its_restore_point(node, tmp_pa
         assert ("air.rh" in fields(own.api())) == bool(point)
 
 
-def test_all_members_follow_also_one_that_was_down():
+def test_all_members_follow_also_one_that_was_down(tmp_path):
     with Cluster(3) as cluster:
         ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"time_field": "Ts"})
         replicated_documents.send(cluster.leader(), fleet(1, 100))
@@ -151,6 +151,16 @@ def test_all_members_follow_also_one_that_was_down():
         leader.start()
         assert len(agreed_contents(cluster)["readings"]) == len(docs)
         wait_for_equal_copies(cluster)
+
+        until(lambda: ask(cluster, "POST", DELETE, {"topic": "site/s0/#"})["state"] == "done")
+        wait_for_equal_copies(cluster)
+        absent.run("backup", tmp_path / "backup", "--data-dir", absent.data)
+        for member in cluster:
+            member.kill()
+        restored = cluster.new_node()
+        restored.run("restore", tmp_path / "backup", "--data-dir", restored.data)
+        restored.init()
+        check(ready(cluster), with_times(one for one in docs if one["site"] == "s1"))
 
 
 def test_readings_and_series_are_deleted_on_a_full_disk(small_disk):
