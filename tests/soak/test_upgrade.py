@@ -4,6 +4,7 @@ EARLIER_BINARY names a build of 0.2.0 and PREVIOUS_BINARY one of 0.3.0. Otherwis
 """
 
 import contextlib
+import json
 import os
 import sys
 
@@ -15,7 +16,7 @@ from cluster import Cluster
 from support.backups import Directory, Servers, read, uploaded, write
 from support.polling import until
 from support.replicated_documents import ask, ready, send, wait_for_equal_copies
-from support.series import RULE, check, documents, fleet, with_times
+from support.series import AT, RULE, check, check_arrivals, documents, fleet, with_times
 
 sys.path.insert(0, str(install.ROOT / "scripts"))
 from benchmark import failover
@@ -211,3 +212,36 @@ def test_an_upgrade_under_load_closes_no_client_of_another_node(leader_position)
             run.stop_clients()
         run.audit()
         assert {name for name, count in run.counts.items() if count} == {"confirmed"}, run.counts
+
+
+def test_shares_of_series_begin_once_every_member_applies_them():
+    def replace(node, binary):
+        node.stop()
+        node.binary = type(node.binary)(binary)
+        node.start()
+        cluster.wait_until_replicated()
+
+    def admitted_fields(seed):
+        topic = f"site/wide/{seed}"
+        send(cluster.leader(), [*fleet(seed, 100), (topic, json.dumps({f"f{n}": n for n in range(900)}).encode())])
+        check(ready(cluster))
+        wait_for_equal_copies(cluster)
+        return len(ready(cluster).get(f"{AT}/fields", topic=topic)["fields"])
+
+    old, new = release_0_3_0(), os.environ["MENZIL_BINARY"]
+    at = "ingest-rules/%2F/readings"
+    with Cluster(3, binary=old) as cluster:
+        until(lambda: cluster[0].api().request("PUT", at, RULE | {"series_max": 1600}).status < 400)
+        for node in cluster[0], cluster[1]:
+            replace(node, new)
+        assert admitted_fields(1) == 900
+        # The old release can still write the series that the new one has written.
+        replace(cluster[0], old)
+        ask(cluster, "PUT", at, RULE)
+        assert admitted_fields(2) == 900
+        for node in cluster[0], cluster[2]:
+            replace(node, new)
+        until(lambda: cluster[0].api().request("PUT", at, RULE | {"drop_repeats": True}).status < 400)
+        send(cluster.leader(), [("site/wide/3", json.dumps({f"g{n}": n for n in range(900)}).encode())])
+        assert admitted_fields(3) == 1000
+        check_arrivals(ready(cluster))

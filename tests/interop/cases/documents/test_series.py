@@ -19,7 +19,20 @@ from support.collection_files import FILE, RELEASE, checkpoint, overwrite, posit
 from support.doctor_repairs import clears
 from support.ingest import find, postgres, postgres_server, sink  # noqa: F401
 from support.readings import add_user
-from support.series import AT, DAY, HOUR, RULE, START, check, check_arrivals, documents, expected, fleet, send, with_times
+from support.series import (
+    AT,
+    DAY,
+    HOUR,
+    RULE,
+    START,
+    check,
+    check_arrivals,
+    documents,
+    expected,
+    fleet,
+    send,
+    with_times,
+)
 from test_backup import following
 from test_full_disk import small_disk  # noqa: F401
 
