@@ -119,7 +119,9 @@ test('pipelines and SQL return rows, and wrong queries their errors', async ({ p
 
 test('hostile, wide and large documents are shown as text', async ({ page, broker, open }) => {
   const wide = Object.fromEntries(Array.from({ length: 5000 }, (_, n) => [`field${n}`, n]));
-  const odd = `{"__proto__":{"x":1},"a.b":"5","":"],\\"","big":9007199254740993,${JSON.stringify(HOSTILE)}:"\\u202e"}`;
+  // A column's title shows only the end of a long name.
+  const key = `${HOSTILE}<img src=x>`;
+  const odd = `{"__proto__":{"x":1},"a.b":"5","":"],\\"","big":9007199254740993,${JSON.stringify(key)}:"\\u202e"}`;
   for (const payload of [{ ...wide, long: 'w'.repeat(1 << 20) }, odd, odd]) publish(broker, 'sensors/a', [payload]);
   await open(READINGS);
   await expect(summary(page)).toHaveText('3 matches');
