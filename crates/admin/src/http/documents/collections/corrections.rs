@@ -199,6 +199,10 @@ impl Target {
             collections: Arc::new(collections),
         };
         let Self { collections, name } = target.clone();
+        // A collection that cannot store its backlog, as on a full disk, can still be corrected.
+        let _lag = collections
+            .wait_for_ingest(std::slice::from_ref(&name))
+            .await;
         run_blocking(move || collections.sink_for_collection(&name).map(drop)).await?;
         Ok(target)
     }
@@ -274,11 +278,6 @@ impl Target {
     }
 
     async fn preview(&self, mut action: Action) -> Result<(Action, Preview), ApiError> {
-        // A collection that cannot store its backlog, as on a full disk, can still be corrected.
-        let _lag = self
-            .collections
-            .wait_for_ingest(std::slice::from_ref(&self.name))
-            .await;
         let permit = QueryPermit::acquire_for_export(&self.collections.request.caller).await?;
         let names = Arc::new(Mutex::new(vec![self.name.clone()]));
         let Self { collections, name } = self.clone();
