@@ -4,6 +4,7 @@
 //! has their starts and ends. It is stored with the series, together with the position up to which
 //! it has been acknowledged, so each change is offered at least once.
 
+pub(crate) mod downtime;
 pub(crate) mod writer;
 
 use menzil_core::Shard;

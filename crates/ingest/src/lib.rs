@@ -77,6 +77,7 @@ pub struct Ingest {
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
     is_journal_open: RwLock<bool>,
+    downtime: Mutex<alerts::downtime::Downtime>,
 }
 
 /// A collection's backlog. Counters start at zero with the process.
@@ -120,6 +121,7 @@ impl Ingest {
             feeders: Mutex::default(),
             progress: Notify::new(),
             is_journal_open: RwLock::new(true),
+            downtime: Mutex::default(),
         });
         if let Some(cluster) = &node.cluster {
             cluster::service::serve(&ingest, cluster);
@@ -129,6 +131,7 @@ impl Ingest {
 
     /// Starts a feeder for each virtual host that needs one, until the server stops.
     pub async fn run(self: Arc<Self>) {
+        tokio::spawn(alerts::downtime::run(Arc::clone(&self)));
         tokio::spawn(cluster::sweep::run(Arc::clone(&self)));
         if self.store.is_sqlite() {
             tokio::spawn(monitor::run(Arc::clone(&self)));

@@ -11,6 +11,7 @@ use menzil_documents::series::State;
 use menzil_documents::series::alerts::{AlertState, Coverage, Definition};
 use menzil_documents::sink::Cursor;
 
+use super::downtime::INTERRUPTION_MS_MIN;
 use super::{AlertStatus, FeedPosition};
 use crate::writer::Target;
 
@@ -21,10 +22,8 @@ const IDLE_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a review is at least this many times as long as the review.
 const PAUSE_FACTOR: u32 = 10;
 
-/// Silences are measured anew after an interruption of this fraction of the shortest one. An
-/// interruption below the minimum is ignored.
+/// Silences are measured anew after an interruption of this fraction of the shortest one.
 const INTERRUPTION_DIVISOR: i64 = 10;
-const INTERRUPTION_MS_MIN: i64 = 2000;
 
 /// An alert should select a series once a document has this age, or this many have been stored.
 const FIRST_READING_MS: i64 = 60_000;
@@ -34,10 +33,7 @@ const FIRST_READING_MESSAGES: u64 = 100;
 pub(crate) struct AlertWriter {
     /// The stored state, or `None` until the definitions have been applied.
     state: Option<AlertState>,
-    /// The time in which the collection has accepted messages without a long interruption.
-    accepting: Option<Coverage>,
-    /// The number of refused and dropped messages at the last turn.
-    lost_messages: u64,
+    availability: Availability,
     /// No silence can start before this time.
     silence_due: i64,
     next_review: Option<Instant>,
@@ -48,12 +44,22 @@ pub(crate) struct AlertWriter {
     are_all_matched: bool,
 }
 
+/// Tracks since when a collection has accepted messages.
+#[derive(Clone, Copy, Default)]
+struct Availability {
+    coverage: Option<Coverage>,
+    /// The node's total downtime at the end of the coverage.
+    downtime_ms: i64,
+    /// The number of refused and dropped messages, and whether it has grown since that end.
+    lost_messages: u64,
+    has_refused: bool,
+}
+
 impl AlertWriter {
     /// Returns the writer for a collection that is opened again.
     pub(crate) fn reopened(&self) -> Self {
         Self {
-            accepting: self.accepting,
-            lost_messages: self.lost_messages,
+            availability: self.availability,
             ..Self::default()
         }
     }
@@ -126,7 +132,20 @@ impl AlertWriter {
         cursor: Cursor,
         is_counted: bool,
     ) -> Result<(), Error> {
-        let mut coverage = self.track_accepting(target);
+        let silences = self
+            .definitions()
+            .filter_map(|alert| alert.condition.silence_ms());
+        let shortest_silence = silences.min();
+        let mut coverage = self
+            .availability
+            .update(target, shortest_silence.unwrap_or(0));
+        if let Some(length) = shortest_silence {
+            // The upper bound applies after the clock has moved back.
+            self.silence_due = self
+                .silence_due
+                .min(coverage.to + length)
+                .max(coverage.from + length);
+        }
         if !is_counted || self.definitions().next().is_none() {
             return Ok(());
         }
@@ -157,33 +176,6 @@ impl AlertWriter {
         self.state.iter().flat_map(AlertState::definitions)
     }
 
-    /// Updates and returns the time in which the collection has accepted messages. A pause of the
-    /// process and a step of the clock also count as interruptions.
-    fn track_accepting(&mut self, target: &Target<'_>) -> Coverage {
-        let now = target.now_ms().cast_signed();
-        let lost_messages = target.backlog.refused + target.backlog.dropped;
-        let is_accepting =
-            lost_messages == self.lost_messages && !target.ingest.node.alarms.has_capacity_alarm();
-        self.lost_messages = lost_messages;
-
-        let silences = self
-            .definitions()
-            .filter_map(|alert| alert.condition.silence_ms());
-        let interruption_max =
-            INTERRUPTION_MS_MIN.max(silences.min().unwrap_or(0) / INTERRUPTION_DIVISOR);
-        let accepting = self
-            .accepting
-            .get_or_insert(Coverage { from: now, to: now });
-        if is_accepting {
-            if (now - accepting.to).abs() > interruption_max {
-                accepting.from = now;
-                self.silence_due = 0;
-            }
-            accepting.to = now;
-        }
-        *accepting
-    }
-
     fn find_unmatched(&mut self, target: &Target<'_>) -> Result<(), Error> {
         let began = Instant::now();
         if self.are_all_matched || self.next_match.is_some_and(|next| began < next) {
@@ -199,6 +191,34 @@ impl AlertWriter {
         }
         self.next_match = Some(began + IDLE_REVIEW_INTERVAL + began.elapsed() * PAUSE_FACTOR);
         Ok(())
+    }
+}
+
+impl Availability {
+    /// Returns the time in which the collection has accepted messages without a long interruption.
+    fn update(&mut self, target: &Target<'_>, shortest_silence_ms: i64) -> Coverage {
+        let now = target.now_ms().cast_signed();
+        let coverage = self.coverage.get_or_insert(Coverage { from: now, to: now });
+        let lost_messages = target.backlog.refused + target.backlog.dropped;
+        if lost_messages != self.lost_messages {
+            self.lost_messages = lost_messages;
+            self.has_refused = true;
+            return *coverage;
+        }
+        let Some(downtime_ms) = target.ingest.downtime.lock().measure(&target.ingest.node) else {
+            return *coverage;
+        };
+
+        let mut interruption = downtime_ms - std::mem::replace(&mut self.downtime_ms, downtime_ms);
+        if std::mem::take(&mut self.has_refused) {
+            interruption = interruption.max(now - coverage.to);
+        }
+        if interruption > INTERRUPTION_MS_MIN.max(shortest_silence_ms / INTERRUPTION_DIVISOR) {
+            // The process may have been paused after `now`.
+            coverage.from = target.now_ms().cast_signed();
+        }
+        coverage.to = now;
+        *coverage
     }
 }
 

@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import signal
 import time
 import zoneinfo
 
@@ -13,7 +14,7 @@ from support.doctor_repairs import clears
 from support.excursions import RULE, WARM, at, by_minute, excursions, reading
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.polling import until
-from support.series import AT, HOUR, MINUTE, send
+from support.series import AT, HOUR, MINUTE, documents, send
 
 DEAD = {"name": "dead", "silent_seconds": 3}
 
@@ -77,6 +78,35 @@ def test_downtime_is_no_silence_and_a_silence_survives_it(node):
     assert excursions(own.api(), "dead", topic="cold/dead") == [silence]
     send(own, by_minute("dead", [4], first=-60))
     until(lambda: excursions(own.api(), "dead", topic="cold/dead")[0][2])
+
+
+def test_a_pause_of_the_broker_is_no_silence(node):
+    own = start(node, alerts=[DEAD | {"silent_seconds": 2}])
+    sent = time.monotonic()
+    send(own, by_minute("a", [4]))
+    excursions(own.api())
+    own.process.send_signal(signal.SIGSTOP)
+    was_silent = time.monotonic() - sent >= 1
+    time.sleep(3)
+    resumed = time.monotonic()
+    own.process.send_signal(signal.SIGCONT)
+    until(lambda: excursions(own.api(), "dead"))
+    assert was_silent or time.monotonic() - resumed >= 1
+
+
+def test_readings_that_wait_for_the_database_are_no_silence(node, postgres):
+    own = start(node, {"ingest_url": postgres.url}, alerts=[DEAD | {"silent_seconds": 2}])
+    send(own, by_minute("dead", [4]) + by_minute("alive", [4]))
+    excursions(own.api())
+    postgres.kill9()
+    for minute in range(10):
+        time.sleep(0.3)
+        send(own, by_minute("alive", [4], first=minute))
+    postgres.start()
+    until(lambda: excursions(own.api(), "dead", topic="cold/dead"))
+    arrivals = [one["_received_at"] for one in documents(own.api()) if one["_topic"] == "cold/alive"]
+    for _, begin, _, _ in excursions(own.api(), "dead", topic="cold/alive"):
+        assert not any(begin < arrival < begin + 1000 for arrival in arrivals)
 
 
 def test_an_alert_applies_to_the_devices_of_its_rule_until_it_changes(node, sink):
