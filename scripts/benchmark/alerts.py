@@ -108,6 +108,9 @@ class Fleet:
         self.client.sock.sendall(self.template % ((second,) * self.devices))
         self.client.take(4 * self.devices)
 
+    def wait_until_counted(self) -> None:
+        self.node.api().get(f"series/%2F/{self.name}/latest", field="temp", topic="none")
+
     def ingest(self, times: range) -> float:
         """Documents per second, from the first publish until the series have them all."""
         before, began = count(self.node, self.name), time.monotonic()
@@ -115,7 +118,7 @@ class Fleet:
             self.report(second)
             while backlog(self.node) > BACKLOG_MAX:
                 time.sleep(0.1)
-        self.node.api().get(f"series/%2F/{self.name}/latest", field="temp", topic="none")
+        self.wait_until_counted()
         seconds = time.monotonic() - began
         os.sync()
         return (count(self.node, self.name) - before) / seconds
@@ -138,6 +141,7 @@ def storm(fleet: Fleet, receiver: Receiver) -> Figures:
     receiver.requests.clear()
     due = time.monotonic() + SILENT_SECONDS
     fleet.report(int(time.time()))
+    fleet.wait_until_counted()
     fleet.set_alerts(DEAD | {"silent_seconds": SILENT_SECONDS})
     wait(lambda: len(receiver.alerts) >= fleet.devices)
     times, requests = receiver.alerts.values(), receiver.requests
