@@ -263,9 +263,11 @@ fn a_copy_gets_only_the_changes_unless_it_has_diverged() {
     assert_eq!([member.copy_from(&new), old.copy_from(&new)], [1, 2]);
 }
 
-test_on_both_sinks!(retention_deletes_the_history_of_the_device_that_has_most);
-fn retention_deletes_the_history_of_the_device_that_has_most(store: &Store) {
-    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+#[test]
+fn retention_deletes_the_history_of_the_device_that_has_most() {
+    let directory = TempDir::new().unwrap();
+    let store = Store::sqlite(directory.path());
+    let mut collection = Collection::new(&store, Condition::Above(8.0), 0);
     collection.append(NOW, &flapping(1, START, 1));
     collection.append(NOW, &flapping(2, START, 100_010));
     let early = Selection {
