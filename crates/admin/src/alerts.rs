@@ -40,6 +40,8 @@ pub(crate) struct Alerts {
     /// Whether the tracker has seen the doctor's first report.
     has_report: watch::Sender<bool>,
     feeds: Mutex<Vec<Arc<feeds::Feed>>>,
+    backend_queue: Mutex<messages::BackendQueue>,
+    backend_wakeup: Notify,
     sender_wakeup: Notify,
     store_wakeup: Notify,
 }
@@ -52,11 +54,12 @@ impl Alerts {
         ingest: Arc<Ingest>,
         doctor: Arc<Doctor>,
     ) {
-        messages::register_service(&node);
+        messages::register_service(&self, &node);
         tokio::join!(
             findings::observe_loop(&self, &node, &doctor),
             findings::store_loop(&self, &node),
             feeds::read_loop(&self, &node, &ingest),
+            node.until_stopped(messages::backend_loop(&self, &node)),
             node.until_stopped(sender::send_loop(&self, &node, &doctor)),
         );
     }

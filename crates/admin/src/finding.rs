@@ -7,6 +7,14 @@
 use menzil_model::{Name, text_of};
 use serde::{Deserialize, Serialize};
 
+/// The kinds whose text names topics, devices or fields of the collection that is their object.
+pub(crate) const KINDS_WITH_DEVICES: [Kind; 4] = [
+    Kind::DeviceClock,
+    Kind::SeriesLimit,
+    Kind::SkippedValues,
+    Kind::UnreadablePayloads,
+];
+
 /// A problem and how to fix it.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -172,6 +180,14 @@ impl Finding {
         }
         self
     }
+}
+
+/// Returns the text of the [`KINDS_WITH_DEVICES`] for a user who may not read the collection.
+pub(crate) fn redacted_text(collection: &str) -> String {
+    format!(
+        "Collection '{collection}' has a problem with some of its readings. The details need read \
+         permission on the collection."
+    )
 }
 
 /// The API calls the default exchange `amq.default`.

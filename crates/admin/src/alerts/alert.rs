@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::Key;
 use crate::doctor::words::{format_count, format_duration, quoted};
-use crate::finding::{Finding, Kind, ObjectType, Severity};
+use crate::finding::{Finding, Kind, ObjectType, Severity, redacted_text};
 
 /// The kind of an alert on readings.
 pub(super) const READING: &str = "reading";
@@ -24,6 +24,10 @@ const COLLECTION_KINDS: [Kind; 7] = [
     Kind::UnreadablePayloads,
 ];
 const TOPIC_CHARS_MAX: usize = 255;
+/// A client identifier or a topic can have 64 KiB. A receiver that refused one alert for its size
+/// would get no further ones.
+const OBJECT_BYTES_MAX: usize = 1024;
+const TEXT_BYTES_MAX: usize = 4096;
 
 /// A problem that has begun or ended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -103,20 +107,26 @@ impl Alert {
         } else {
             json_name(finding.object_type)
         };
+        // A truncated command could name another object.
+        let fix = if finding.fix.len() > TEXT_BYTES_MAX {
+            "Run `menzil doctor` to see the fix."
+        } else {
+            &finding.fix
+        };
         Self {
             key: key_of(finding, &object_type),
             status: Status::Firing,
             severity: finding.severity,
             kind: json_name(finding.kind),
-            vhost: finding.vhost.clone(),
+            vhost: vhost_of(finding).cloned(),
             object_type,
-            object: finding.object.clone(),
+            object: shorten(&finding.object, OBJECT_BYTES_MAX),
             node: node_name().to_owned(),
             since,
             ended: None,
-            text: finding.text.clone(),
+            text: shorten(&finding.text, TEXT_BYTES_MAX),
             details: Details {
-                fix: Some(finding.fix.clone()),
+                fix: Some(fix.to_owned()),
                 routing_key: finding.routing_key.clone(),
                 connection: finding.connection.clone(),
                 link: finding.link.clone(),
@@ -185,6 +195,14 @@ impl Alert {
         }
     }
 
+    /// Returns this alert without the names of devices and fields.
+    pub(crate) fn redacted(&self) -> Self {
+        Self {
+            text: redacted_text(&self.object),
+            ..self.clone()
+        }
+    }
+
     pub(super) fn is_firing(&self) -> bool {
         self.status == Status::Firing
     }
@@ -206,7 +224,7 @@ pub(super) fn json_name(variant: impl Serialize) -> String {
 fn key_of(finding: &Finding, object_type: &str) -> Key {
     let kind = json_name(finding.kind);
     let object = finding.link.as_ref().unwrap_or(&finding.object);
-    if let Some(vhost) = &finding.vhost {
+    if let Some(vhost) = vhost_of(finding) {
         let object_type = if object_type == "node" {
             "other"
         } else {
@@ -220,6 +238,21 @@ fn key_of(finding: &Finding, object_type: &str) -> Key {
         Key::new(&["cluster", &kind, object])
     } else {
         Key::new(&["node", node_name(), &kind, object])
+    }
+}
+
+/// A damaged file is an alert of its node, because the leader of its virtual host does not find it.
+fn vhost_of(finding: &Finding) -> Option<&String> {
+    if finding.kind == Kind::CollectionDamage {
+        return None;
+    }
+    finding.vhost.as_ref()
+}
+
+fn shorten(text: &str, bytes_max: usize) -> String {
+    match text.get(..text.floor_char_boundary(bytes_max)) {
+        Some(start) if start.len() < text.len() => format!("{start}…"),
+        _ => text.to_owned(),
     }
 }
 

@@ -1,11 +1,13 @@
 //! Reads the starts and ends of the alerts on readings from their collections.
 //!
 //! A collection numbers these *changes*. They are read once for messages and once for `alert_url`,
-//! so that a failing receiver delays no messages.
+//! so that a failing receiver delays no messages. If many changes of one alert wait for the
+//! receiver, its further ones are *deferred*: they are skipped, and read again when there is room.
 //!
 //! Invariant: a position is acknowledged only after both have all changes up to it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +30,14 @@ use super::{Alerts, messages};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for silences, and for a node that has no feeds.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most changes in one read. No more are read while this many wait for the sender.
+/// The most changes in one read. Deferred changes fill the queue up to this length.
 const PAGE_CHANGES: usize = 1000;
+/// No new changes are read while this many wait for the sender.
+const QUEUED_MAX: usize = 2 * PAGE_CHANGES;
+/// The number of waiting changes of one alert at which further ones are deferred.
+const SHARE_CHANGES: usize = 100;
+/// No new changes are read while this many alerts have deferred ones.
+const DEFERRED_ALERTS_MAX: usize = 10_000;
 /// The most firing alerts of one collection that are remembered.
 const FIRING_MAX: usize = 100_000;
 
@@ -49,12 +57,16 @@ pub(super) struct FeedState {
     last: u64,
     /// The position up to which changes were published as messages.
     published: u64,
-    /// The position up to which changes were added to `queue`.
+    /// The position up to which changes were added to `queue` or deferred.
     queued: u64,
+    /// For each alert, the positions within which all its changes are deferred.
+    deferred: BTreeMap<Key, Range<u64>>,
     /// The changes for `alert_url`, with their positions. Only the sender removes them.
     pub(super) queue: VecDeque<(u64, Alert)>,
     /// The keys and end times of the silences whose alerts were queued again.
     reminded: BTreeSet<(Key, u64)>,
+    /// The `since` of each alert whose start a silence has kept from the receiver.
+    withheld: BTreeMap<Key, u64>,
     /// The alerts that are firing, or `None` until they have been read.
     firing: Option<BTreeMap<Key, Alert>>,
 }
@@ -181,6 +193,7 @@ impl Feed {
         let state = self.state.lock();
         state.published < state.last
             || state.firing.is_none()
+            || (state.room_for_deferred() > 0 && !state.deferred.is_empty())
             || (state.has_room() && (state.queued < state.last || needs_reminder))
     }
 
@@ -214,8 +227,71 @@ impl Feed {
 }
 
 impl FeedState {
+    /// Removes the changes that silences withhold. An end is withheld only if its start was: its
+    /// `since` comes from the device's clock, so it does not prove that the silence came first.
+    pub(super) fn remove_silenced(&mut self, silences: &Silences) {
+        let withheld = &mut self.withheld;
+        self.queue.retain(|(_, alert)| {
+            let is_muted = silences.mutes(alert);
+            let has_withheld_start = withheld.remove(&alert.key) == Some(alert.since);
+            if !alert.is_firing() {
+                return !(is_muted && has_withheld_start);
+            }
+            if is_muted && withheld.len() < FIRING_MAX {
+                withheld.insert(alert.key.clone(), alert.since);
+            }
+            !is_muted
+        });
+    }
+
     fn has_room(&self) -> bool {
-        self.queue.len() < PAGE_CHANGES
+        self.queue.len() < QUEUED_MAX && self.deferred.len() < DEFERRED_ALERTS_MAX
+    }
+
+    fn room_for_deferred(&self) -> usize {
+        PAGE_CHANGES.saturating_sub(self.queue.len())
+    }
+
+    fn first_deferred(&self) -> Option<u64> {
+        self.deferred.values().map(|range| range.start).min()
+    }
+
+    /// Queues or defers the changes after `queued` and up to the position `end`.
+    fn add_new(&mut self, changes: Vec<(u64, Alert)>, end: u64) {
+        let mut waiting = BTreeMap::<Key, usize>::new();
+        for (_, alert) in &self.queue {
+            *waiting.entry(alert.key.clone()).or_default() += 1;
+        }
+        for (position, alert) in changes {
+            let count = waiting.entry(alert.key.clone()).or_default();
+            if *count >= SHARE_CHANGES || self.deferred.contains_key(&alert.key) {
+                self.deferred
+                    .entry(alert.key)
+                    .or_insert(position..position)
+                    .end = position + 1;
+            } else {
+                *count += 1;
+                self.push(position, alert);
+            }
+        }
+        self.queued = end;
+    }
+
+    /// Queues the deferred ones of the changes from [`Self::first_deferred`] to the position `end`.
+    fn add_deferred(&mut self, changes: Vec<(u64, Alert)>, end: u64) {
+        for (position, alert) in changes {
+            if self
+                .deferred
+                .get(&alert.key)
+                .is_some_and(|range| range.contains(&position))
+            {
+                self.push(position, alert);
+            }
+        }
+        self.deferred.retain(|_, range| {
+            range.start = range.start.max(end + 1);
+            range.start < range.end
+        });
     }
 
     fn push(&mut self, position: u64, alert: Alert) {
@@ -242,8 +318,11 @@ impl FeedState {
     fn delivered(&self) -> u64 {
         let sent = self
             .queue
-            .front()
-            .map_or(self.queued, |(position, _)| position.saturating_sub(1));
+            .iter()
+            .map(|(position, _)| *position)
+            .chain(self.first_deferred())
+            .min()
+            .map_or(self.queued, |position| position.saturating_sub(1));
         sent.min(self.published)
     }
 }
@@ -260,9 +339,42 @@ impl Reader {
     fn read(&self, feeds: &[Arc<Feed>]) {
         for feed in feeds {
             // A failed read is repeated in the next round. The doctor reports a database that fails.
+            let _ = self.queue_deferred(feed);
             let _ = self.fill_queue(feed);
             let _ = self.publish(feed);
         }
+    }
+
+    /// Returns the changes after a position, and the position at which they end.
+    fn read_page(
+        &self,
+        feed: &Feed,
+        after: u64,
+        limit: usize,
+    ) -> Result<(Vec<(u64, Alert)>, u64), Error> {
+        let page = self
+            .ingest
+            .alert_changes(&feed.shard, &feed.collection, after, limit)?;
+        let changes = page
+            .changes
+            .into_iter()
+            .map(|change| (change.position, feed.alert(change)));
+        Ok((changes.collect(), page.position))
+    }
+
+    fn queue_deferred(&self, feed: &Feed) -> Result<(), Error> {
+        let state = feed.state.lock();
+        let room = state.room_for_deferred();
+        let first = state.first_deferred();
+        drop(state);
+        if let Some(first) = first
+            && room > 0
+        {
+            let (changes, end) = self.read_page(feed, first.saturating_sub(1), room)?;
+            feed.state.lock().add_deferred(changes, end);
+            self.alerts.sender_wakeup.notify_one();
+        }
+        Ok(())
     }
 
     fn fill_queue(&self, feed: &Feed) -> Result<(), Error> {
@@ -274,18 +386,8 @@ impl Reader {
         let is_first_read = state.firing.is_none();
         drop(state);
         if queued < last {
-            let page =
-                self.ingest
-                    .alert_changes(&feed.shard, &feed.collection, queued, PAGE_CHANGES)?;
-            let changes = page
-                .changes
-                .into_iter()
-                .map(|change| (change.position, feed.alert(change)));
-            let mut state = feed.state.lock();
-            for (position, alert) in changes {
-                state.push(position, alert);
-            }
-            state.queued = page.position;
+            let (changes, end) = self.read_page(feed, queued, PAGE_CHANGES)?;
+            feed.state.lock().add_new(changes, end);
         }
         self.alerts.sender_wakeup.notify_one();
         if is_first_read {
@@ -346,7 +448,7 @@ impl Reader {
             if *self.node.stopping.borrow() {
                 return Ok(());
             }
-            messages::publish(&self.node, &feed.alert(change));
+            messages::publish(&self.alerts, &self.node, feed.alert(change));
         }
         feed.state.lock().published = page.position;
         Ok(())

@@ -45,11 +45,12 @@ pub(super) async fn observe_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, doctor:
         let Some(report) = reports.borrow_and_update().clone() else {
             continue;
         };
-        let alerts = Arc::clone(alerts);
+        let task_alerts = Arc::clone(alerts);
         let task_node = Arc::clone(node);
         let changed = update_led_shards(node, &mut led);
-        let changes = spawn_blocking(move || observe(&alerts, &task_node, &report, &changed)).await;
-        messages::publish_everywhere(node, changes.unwrap_or_default()).await;
+        let changes =
+            spawn_blocking(move || observe(&task_alerts, &task_node, &report, &changed)).await;
+        messages::publish_everywhere(alerts, node, changes.unwrap_or_default()).await;
     }
 }
 

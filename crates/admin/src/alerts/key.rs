@@ -20,7 +20,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'/')
     .remove(b'@');
-const PARTS_MAX: usize = 6;
+pub(super) const PARTS_MAX: usize = 6;
 const OBJECT_TYPES: [&str; 5] = ["queue", "exchange", "collection", "mqtt_session", "other"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

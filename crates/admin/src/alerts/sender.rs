@@ -126,13 +126,16 @@ impl Batch {
     /// delay the others. `turn` selects the first feed.
     fn collect(alerts: &Alerts, silences: &Silences, bytes_max: usize, turn: usize) -> Self {
         let mut findings = alerts.tracker.lock().pending(silences).into_iter();
-        let mut feeds = alerts.feeds.lock().clone();
-        feeds.retain(|feed| {
-            let queue = &mut feed.state.lock().queue;
-            queue.retain(|(_, alert)| !silences.mutes(alert));
-            !queue.is_empty()
-        });
-        let mut feeds: Vec<_> = feeds.into_iter().map(|feed| (feed, 0)).collect();
+        let all_feeds = alerts.feeds.lock().clone();
+        let mut feeds = Vec::new();
+        for feed in &all_feeds {
+            let mut state = feed.state.lock();
+            state.remove_silenced(silences);
+            // A change that is queued after this check could be silenced, so it is not taken.
+            if !state.queue.is_empty() {
+                feeds.push((feed, 0..state.queue.len()));
+            }
+        }
         let first = turn.checked_rem(feeds.len()).unwrap_or(0);
         feeds.rotate_left(first);
 
@@ -142,20 +145,22 @@ impl Batch {
             if let Some(alert) = findings.next() {
                 batch.push(alert);
             }
-            for (feed, count) in &mut feeds {
-                // A change that was queued after the check above can be silenced.
+            for (feed, remaining) in &mut feeds {
                 if batch.bytes < bytes_max
-                    && let Some((_, alert)) = feed.state.lock().queue.get(*count)
-                    && !silences.mutes(alert)
+                    && let Some(index) = remaining.next()
+                    && let Some((_, alert)) = feed.state.lock().queue.get(index)
                 {
                     batch.push(alert.clone());
-                    *count += 1;
                 }
             }
             if batch.alerts.len() == count_before {
                 break;
             }
         }
+        let feeds = feeds
+            .into_iter()
+            .map(|(feed, remaining)| (Arc::clone(feed), remaining.start))
+            .collect();
         Self { feeds, ..batch }
     }
 

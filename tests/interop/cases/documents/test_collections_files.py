@@ -143,6 +143,8 @@ def test_damage_while_it_runs_fails_the_backup_and_is_a_finding(node, until, tmp
     assert FILE in menzil("backup", tmp_path / "backup", "--data-dir", own.data, code=1)
     (finding,) = until(lambda: findings(own))
     assert finding["severity"] == "serious" and "`menzil journal repair`" in finding["fix"]
+    (alert,) = until(lambda: [one for one in own.api().get("alerts")["alerts"] if one["kind"] == finding["kind"]])
+    assert alert["key"].startswith("node:"), "a follower could not report an alert of the virtual host"
     publish(own, "b", [10])
     own.stop()
     refusal(own)

@@ -1,5 +1,8 @@
 """Alerts reach `alert_url`, and users list and silence them. tests/soak/test_alert_storms.py has the long cases."""
 
+import json
+import time
+
 from cluster import Cluster
 from command_line import NO_PORTS, menzil
 from management import path
@@ -17,6 +20,7 @@ from support.alert_receiver import (
 from support.doctor_repairs import clears, follow
 from support.http_receiver import response
 from support.polling import until
+from support.system_events import GUEST, event, subscribed
 from test_access import rabbit_hash
 
 WARM = f"{COLLECTION}:warm:cold/"
@@ -134,7 +138,58 @@ def test_alerts_and_silences_need_the_permissions_of_their_objects(node):
         tried = [*keys, "vhost:/", "vhost:/:queue", "cluster"]
         assert {key for key in tried if silence(ada, key) == 204} == silenceable
         assert {one["key"] for one in ada.get("alerts")["silences"]} <= visible
+        assert tags != "monitoring" or ada.get("alerts")["silences"]
     assert [silence(api, "jobs"), silence(api, PAUSED, 0), silence(api, "vhost:none")] == [400, 400, 404]
+
+
+def add_user(api, tags, read="^$"):
+    api.put(f"users/{tags}", {"password_hash": rabbit_hash("sha256"), "tags": tags})
+    api.put(f"permissions/%2F/{tags}", {"read": read, "configure": ".*", "write": ".*"})
+    return api.as_user(tags, "pw")
+
+
+def test_the_names_of_devices_need_read_permission(node):
+    broker = node()
+    api = broker.api()
+    users = [add_user(api, tags, "^mqtt-|^amq") for tags in ("monitoring", "management")]
+    monitor, reader = [subscribed(broker.mqtt(**login), "$SYS/alerts/skipped_values/#")
+                       for login in ({"user": "monitoring", "password": "pw"}, GUEST)]
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "vaccines", "4.2")
+    until(lambda: "vaccines" in str(listed(api)), pause=0.2)
+    assert "vaccines" in event(reader)["text"] and "vaccines" in str(api.get("doctor"))
+    for shown in event(monitor), listed(users[0]), *(user.get("doctor") for user in users):
+        assert "skipped_values" in str(shown) and "vaccines" not in str(shown)
+
+
+def test_the_alert_of_a_session_is_short_and_needs_the_monitoring_tag(node, receiver):
+    receiver.status = lambda request: 413 if len(request.body) > 100_000 else 200
+    broker = node(alert_url=receiver.url, mqtt_session_messages_max=1)
+    subscribed(broker.mqtt("x" * 60_000, clean=False, **GUEST), "cold/#").disconnect()
+    for _ in range(4):
+        broker.api().request("POST", "mqtt/publish/%2F", {"topic": "cold/a", "payload": "", "qos": 1})
+    key = receiver.wait("vhost:/:mqtt_session")["key"]
+    assert [key in listed(add_user(broker.api(), tags)) for tags in ("monitoring", "management")] == [True, False]
+
+
+def test_a_silence_withholds_an_end_only_with_its_start(node, receiver):
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", {**RULE, "time_field": "time"})
+    ahead = int(time.time()) + 240
+
+    def send(device, celsius, second):
+        payload = json.dumps({"celsius": celsius, "time": ahead + second})
+        api.post("mqtt/publish/%2F", {"topic": f"cold/{device}", "payload": payload, "qos": 1})
+
+    send("a", 12, 0)
+    receiver.wait(f"{WARM}a")
+    api.put(path("alerts", "silences", COLLECTION), {"seconds": 3600})
+    send("b", 12, 0)
+    until(lambda: f"{WARM}b" in listed(api), pause=0.2)
+    for device in "b", "a":
+        send(device, 4, 1)
+    receiver.wait(f"{WARM}a", "resolved")
+    assert not receiver.alerts(f"{WARM}b")
 
 
 def test_a_new_leader_ends_only_what_has_ended_and_a_lost_quorum_is_sent(receiver):

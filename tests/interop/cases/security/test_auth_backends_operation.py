@@ -14,12 +14,14 @@ from conftest import declare, get_all, put
 from management import Refused
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
+from support.alert_receiver import COLLECTION, RULE, listed, receiver, send_reading  # noqa: F401
 from support.cluster_traffic import move
 from support.config_files import Directory, logs_in, started
 from support.http_backend import PATIENT, backend  # noqa: F401
 from support.polling import until
 from support.revocation import publish, receive_first, session
 from support.stops import amqp, binary  # noqa: F401
+from support.system_events import GUEST, event, subscribed
 from test_auth_backends import needs, service_paths
 from test_catalog import ADA
 from tls_fixtures import may, pki  # noqa: F401
@@ -309,3 +311,22 @@ def test_the_http_api_has_its_own_backends(pki, tmp_path):
             assert [logs_in(server.ports, *one) for one in logins] == [True, False]
             assert [server.api.as_user(*one).request("GET", "whoami").status for one in logins] == [401, 200]
             menzil("ctl", "--data-dir", tmp_path / "data", "authenticate_user", "guest", "guest")
+
+
+def test_alerts_wait_for_a_backend_only_for_its_own_users(node, backend, receiver):
+    server = node(backend.settings, **PATIENT, alert_url=receiver.url)
+    api, released = server.api(), threading.Event()
+    api.put("ingest-rules/%2F/readings", RULE)
+    ada, guest = [subscribed(server.mqtt(**login), "$SYS/alerts/reading/#") for login in (ADA, GUEST)]
+    backend.answer = lambda *_: released.wait() and "allow"
+    try:
+        for device in "a", "b":
+            send_reading(api, device, 12)
+            receiver.wait(f"{COLLECTION}:warm:cold/{device}")
+            assert event(guest)["topic"] == f"cold/{device}"
+    finally:
+        released.set()
+    assert [event(ada)["topic"] for _ in range(2)] == ["cold/a", "cold/b"]
+
+    backend.answer = lambda path, _: {"/user": "allow monitoring", "/vhost": "deny"}.get(path, "allow")
+    assert not listed(api.as_user("bob", "pw"), f"{COLLECTION}:warm")

@@ -4,19 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use menzil_base::host::node_name;
-use menzil_core::{Right, Subject};
 use menzil_ingest::alerts::Selection;
-use menzil_model::CollectionName;
-use menzil_node::auth::access::{Denial, Owner};
+use menzil_model::{CollectionName, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::ingest_rules;
 use tokio::time::timeout;
 
+use crate::alerts::access::{Access, Visibility};
 use crate::alerts::alert::{Alert, Status, calendar_ms};
 use crate::alerts::key::{Key, Scope};
 use crate::alerts::list::{AlertList, LISTED_MAX};
 use crate::alerts::silences::{Silence, Silences};
-use crate::alerts::{access, webhook};
+use crate::alerts::webhook;
 use crate::doctor::words::quoted;
 use crate::http::prelude::*;
 use crate::http::request::catalog::change_catalog;
@@ -85,7 +84,7 @@ struct Viewer {
 impl Viewer {
     fn readings(&self) -> Result<AlertList, ApiError> {
         let node = &self.admin.node;
-        let user = Owner::from_identity(&node.users, &self.caller.identity);
+        let access = Access::new(node, &self.caller.identity);
         let mut list = AlertList::default();
         for vhost in self
             .caller
@@ -94,7 +93,7 @@ impl Viewer {
             .filter(|name| self.wants(name.as_bytes()))
         {
             if let Some(shard) = node.shards.get(vhost.as_bytes()) {
-                self.add_readings(&user, &shard, &mut list)?;
+                self.add_readings(&access, &shard, &mut list)?;
             } else if let Some(cluster) = &node.cluster
                 && cluster.leader_of(vhost.as_bytes()).is_err()
             {
@@ -109,7 +108,7 @@ impl Viewer {
 
     fn add_readings(
         &self,
-        user: &Owner,
+        access: &Access,
         shard: &ShardDriver,
         list: &mut AlertList,
     ) -> Result<(), ApiError> {
@@ -128,8 +127,7 @@ impl Viewer {
                 )
                 .collect();
         for collection in collections {
-            let subject = Subject::Queue(collection.as_str().as_bytes(), Right::Read);
-            if !is_allowed(user.check(shard.name.as_bytes(), subject))? {
+            if !access.may_read_collection(&text_of(shard.name.as_bytes()), collection.as_str())? {
                 continue;
             }
             match ingest.excursions(shard, &collection, &Selection::active(COUNTED_MAX)) {
@@ -160,23 +158,26 @@ impl Viewer {
     /// Adds the findings and the silences.
     fn complete(&self, mut list: AlertList, findings: Vec<Alert>) -> Result<AlertList, ApiError> {
         let node = &self.admin.node;
-        let user = Owner::from_identity(&node.users, &self.caller.identity);
-        for alert in findings {
-            if self.wants_key(&alert.key) && is_allowed(access::check_read(node, &user, &alert))? {
-                list.alerts.push(alert);
+        let access = Access::new(node, &self.caller.identity);
+        for alert in findings
+            .into_iter()
+            .filter(|alert| self.wants_key(&alert.key))
+        {
+            match access.visibility(node, &alert)? {
+                Visibility::Full => list.alerts.push(alert),
+                Visibility::Redacted => list.alerts.push(alert.redacted()),
+                Visibility::Hidden => {}
             }
         }
         list.sort_and_limit();
         let silences = Silences::read(node);
         for alert in &mut list.alerts {
             alert.details.silenced_until = silences.until(&alert.key);
-            alert.details.may_silence = Some(is_allowed(access::check_silence(&user, &alert.key))?);
+            alert.details.may_silence = Some(access.may_silence(&alert.key)?);
         }
         for mut silence in silences.active.into_values() {
-            if self.wants_key(&silence.key)
-                && is_allowed(access::check_read_key(&user, &silence.key))?
-            {
-                silence.may_change = Some(is_allowed(access::check_silence(&user, &silence.key))?);
+            if self.wants_key(&silence.key) && access.may_see_silence(&silence.key)? {
+                silence.may_change = Some(access.may_silence(&silence.key)?);
                 list.silences.push(silence);
             }
         }
@@ -283,19 +284,10 @@ async fn authorize(node: &Node, caller: &Caller, key: &str) -> Result<Key, ApiEr
              parts, such as vhost:/:queue:orders",
         )
     })?;
-    let user = Owner::from_identity(&node.users, &caller.identity);
+    let access = Access::new(node, &caller.identity);
     run_blocking(move || {
-        access::check_silence(&user, &key)?;
+        access.check_silence(&key)?;
         Ok(key)
     })
     .await
-}
-
-/// Fails if the check is undecided, so that an unreachable backend hides no alerts.
-fn is_allowed(check: Result<(), Denial>) -> Result<bool, ApiError> {
-    match check {
-        Ok(()) => Ok(true),
-        Err(Denial::Refused(_)) => Ok(false),
-        Err(denial @ Denial::Unreachable) => Err(denial.into()),
-    }
 }

@@ -4,9 +4,10 @@ use menzil_core::Right;
 use menzil_node::auth::access::Owner;
 use menzil_node::auth::users::Tag;
 
+use crate::alerts::access::Access;
 #[cfg(test)]
 use crate::doctor::Diagnosis;
-use crate::finding::Finding;
+use crate::finding::{Finding, KINDS_WITH_DEVICES, redacted_text};
 use crate::http::access::topics::may_use_routing_key;
 use crate::http::prelude::*;
 
@@ -30,17 +31,29 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
         vhost_filter.is_none_or(|name| name.as_bytes() == vhost.as_bytes())
             && caller.can_see_vhost(vhost)
     });
-    if caller.has_tag(Tag::Monitoring) {
-        return ok(&diagnosis);
-    }
+    let is_monitor = caller.has_tag(Tag::Monitoring);
     run_blocking(move || {
         let user = Owner::from_identity(&admin.node.users, &caller.identity);
         diagnosis
             .findings
-            .retain(|finding| may_read_key(&admin.node, &user, finding));
+            .retain(|finding| is_monitor || may_read_key(&admin.node, &user, finding));
+        let access = Access::new(&admin.node, &caller.identity);
+        for finding in &mut diagnosis.findings {
+            redact(&access, finding);
+        }
         ok(&diagnosis)
     })
     .await
+}
+
+/// Removes the names of devices and fields, unless the user may read their collection.
+fn redact(access: &Access, finding: &mut Finding) {
+    if KINDS_WITH_DEVICES.contains(&finding.kind)
+        && let Some(vhost) = &finding.vhost
+        && access.may_read_collection(vhost, &finding.object) != Ok(true)
+    {
+        finding.text = redacted_text(&finding.object);
+    }
 }
 
 /// Returns whether the user's topic permissions allow the routing key that a finding names, if any.
