@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use menzil_core::ordered_rules::Target;
-use menzil_core::{EventSubscriber, matches};
+use menzil_core::{EventSubscriber, TopicRights, matches};
 
 use super::system_topics::{ALERTS, BROKERS, build_topic};
 use crate::auth::access::Identity;
@@ -115,8 +115,6 @@ fn publish_presence(node: &Node, batch: &mut Batch<'_>, flush_list: &mut FlushLi
 
 /// Returns the subscribers of a topic under `root` whose logins have not expired.
 fn subscribers(node: &Node, batch: &mut Batch<'_>, root: &str, topic: &str) -> Vec<Subscriber> {
-    let is_explicit =
-        |filter: &[u8]| filter.starts_with(root.as_bytes()) && matches(filter, topic.as_bytes());
     batch
         .event_subscribers(topic)
         .into_iter()
@@ -125,13 +123,9 @@ fn subscribers(node: &Node, batch: &mut Batch<'_>, root: &str, topic: &str) -> V
             let mut identity = identity_of(node, batch, id)
                 .filter(|identity| !identity.has_expired(&node.clock))?;
             identity.tags = identity.current_tags();
-            let has_explicit_rule = rights.is_some_and(|rights| {
-                let mut ordered = rights.ordered.iter().flat_map(|rules| &rules.receive);
-                rights.read.iter().any(|filter| is_explicit(filter)) || ordered.any(|rule| {
-                    rule.allows
-                        && matches!(&rule.target, Target::Pattern(filter) if is_explicit(filter))
-                })
-            });
+            let has_explicit_rule = rights
+                .is_some_and(|rights| has_explicit_rule(&rights, root, topic))
+                && !is_named_only_by_client_id(node, batch, id, root, topic);
             Some(Subscriber {
                 id,
                 identity,
@@ -139,6 +133,41 @@ fn subscribers(node: &Node, batch: &mut Batch<'_>, root: &str, topic: &str) -> V
             })
         })
         .collect()
+}
+
+/// Whether a rule that begins with `root` lets the client read the topic.
+fn has_explicit_rule(rights: &TopicRights, root: &str, topic: &str) -> bool {
+    let is_explicit =
+        |filter: &[u8]| filter.starts_with(root.as_bytes()) && matches(filter, topic.as_bytes());
+    let mut ordered = rights.ordered.iter().flat_map(|rules| &rules.receive);
+    rights.read.iter().any(|filter| is_explicit(filter))
+        || ordered.any(|rule| {
+            rule.allows && matches!(&rule.target, Target::Pattern(filter) if is_explicit(filter))
+        })
+}
+
+/// Whether the client's rules name `root` only because of the identifier that it chose, as the
+/// pattern `$SYS/%c/#` does for the identifier `brokers`.
+fn is_named_only_by_client_id(
+    node: &Node,
+    batch: &Batch<'_>,
+    subscriber: EventSubscriber,
+    root: &str,
+    topic: &str,
+) -> bool {
+    let EventSubscriber::Session(id) = subscriber else {
+        return false;
+    };
+    let Some(mut client) = batch.shard().session_client(id) else {
+        return false;
+    };
+    if !str::from_utf8(&client.client_id).is_ok_and(|id| root.contains(id)) {
+        return false;
+    }
+    client.client_id = "-".into();
+    let rules = node.topic_rules.lock().clone();
+    review::session_topic_rights(rules.as_deref(), node, &client)
+        .is_none_or(|rights| !has_explicit_rule(&rights, root, topic))
 }
 
 fn identity_of(node: &Node, batch: &Batch<'_>, subscriber: EventSubscriber) -> Option<Identity> {

@@ -101,6 +101,15 @@ def test_presence_needs_the_monitoring_tag_or_a_rule_that_names_it(node, tmp_pat
         client.silence()
 
 
+def test_a_client_identifier_in_a_pattern_grants_no_events(node, tmp_path):
+    menzil = with_rules(node, tmp_path, "$SYS/brokers/#\npattern read $SYS/%c/#")
+    backend = subscribed(menzil.mqtt("$SYS", user="backend", password="pw"), PRESENCE)
+    device = subscribed(menzil.mqtt("brokers", user="device", password="pw"), PRESENCE)
+    menzil.mqtt("fridge").disconnect()
+    assert changes(backend, "fridge", 2) == ["connected", "normal"]
+    device.silence()
+
+
 def test_an_alert_needs_read_permission_when_it_is_published(node, tmp_path):
     menzil = with_rules(node, tmp_path, "$SYS/alerts/#")
     api, site = menzil.api(), Site(menzil)

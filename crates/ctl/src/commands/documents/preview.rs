@@ -17,7 +17,7 @@ const INPUT_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Args)]
 pub(super) struct Preview {
-    /// Name of an ingest rule, or a rule such as '{"time_field": "ts"}'
+    /// Name of an ingest rule, or a rule as JSON
     #[arg(value_parser = parse_rule)]
     rule: Value,
     /// Topic name or routing key

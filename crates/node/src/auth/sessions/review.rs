@@ -457,7 +457,7 @@ fn apply_permissions(
 
 /// What the client of an offline session may do. If it is unknown whether that was a user or an
 /// anonymous client, the session gets the combined rights of both until its client returns.
-fn session_topic_rights(
+pub(crate) fn session_topic_rights(
     rules: Option<&TopicRules>,
     node: &Node,
     client: &SessionClient,
