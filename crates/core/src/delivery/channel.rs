@@ -192,6 +192,9 @@ pub(crate) enum Settlement {
     Requeue,
     /// The message is requeued, and the delivery counts as failed.
     Fail,
+    /// A shovel or federation link returns the message. It gets no retry delay, during which later
+    /// messages would overtake it.
+    Release,
 }
 
 /// The operation that a blocked channel waits for.

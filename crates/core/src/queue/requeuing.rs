@@ -14,6 +14,8 @@ pub(crate) struct DeferredRequeue {
     pub(crate) sequence: Sequence,
     /// The requeue counts as a failed delivery.
     pub(crate) has_failed: bool,
+    /// The queue's retry delay applies.
+    pub(crate) may_delay: bool,
 }
 
 /// The deferred requeues of a queue. Invariant: it is not empty.

@@ -181,13 +181,14 @@ impl Shard {
         let is_exempt = self.lockout.failure_exempt_channels.remove(&key);
         let is_plain_requeue = is_exempt
             || nacks_on_close
-            || channel.link_source.is_some()
             || channel
                 .amqp1_link
                 .as_ref()
                 .is_some_and(|link| link.is_detaching)
             || self.clients.is_closed_by_broker(key.connection);
-        let settlement = if is_plain_requeue {
+        let settlement = if channel.link_source.is_some() {
+            Settlement::Release
+        } else if is_plain_requeue {
             Settlement::Requeue
         } else {
             Settlement::Fail

@@ -320,9 +320,10 @@ impl Queues {
             } = group;
             let why = match settlement {
                 Settlement::Acknowledge => RemovalReason::Acknowledged,
-                Settlement::Reject | Settlement::Requeue | Settlement::Fail => {
-                    RemovalReason::Rejected
-                }
+                Settlement::Reject
+                | Settlement::Requeue
+                | Settlement::Fail
+                | Settlement::Release => RemovalReason::Rejected,
             };
             let ranges: Ranges = sequences_to_ranges(groups.remove(&group).unwrap_or_default());
             let fact = Fact::Settled { queue, ranges, why };
@@ -344,7 +345,7 @@ impl Queues {
             _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
             Settlement::Acknowledge => true,
             Settlement::Reject => !self.has_dead_letter_exchange(delivery.queue_ref()),
-            Settlement::Requeue | Settlement::Fail => false,
+            Settlement::Requeue | Settlement::Fail | Settlement::Release => false,
         }
     }
 }

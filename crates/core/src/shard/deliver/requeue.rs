@@ -12,7 +12,7 @@ use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, Properties, QueueId, Sequence, Table, Value};
 
 use crate::api::{ChannelKey, Context, Refusal};
-use crate::delivery::Delivery;
+use crate::delivery::{Delivery, Settlement};
 use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
@@ -121,7 +121,7 @@ impl Queues {
         monitoring: &mut Monitoring,
         now: u64,
         delivery: &Delivery,
-        has_failed: bool,
+        settlement: Settlement,
     ) {
         let id = delivery.queue;
         let slot = delivery.queue_slot;
@@ -130,7 +130,8 @@ impl Queues {
         };
         let requeue = DeferredRequeue {
             sequence: delivery.sequence,
-            has_failed,
+            has_failed: settlement == Settlement::Fail,
+            may_delay: settlement != Settlement::Release,
         };
         // Earlier requeues are still deferred, and this one must not overtake them.
         if queue.deferred_requeues.is_some() {
@@ -194,14 +195,7 @@ impl Queues {
             return;
         };
         let is_requeued = if queue.settings.counts_requeues {
-            self.requeue_with_delivery_count(
-                monitoring,
-                now,
-                id,
-                slot,
-                requeue.sequence,
-                requeue.has_failed,
-            )
+            self.requeue_with_delivery_count(monitoring, now, id, slot, requeue)
         } else {
             queue.requeue(requeue.sequence)
         };
@@ -223,9 +217,13 @@ impl Queues {
         now: u64,
         id: QueueId,
         slot: SlotIndex,
-        sequence: Sequence,
-        has_failed: bool,
+        requeue: DeferredRequeue,
     ) -> bool {
+        let DeferredRequeue {
+            sequence,
+            has_failed,
+            may_delay,
+        } = requeue;
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
@@ -256,7 +254,11 @@ impl Queues {
             .settings
             .delayed_retry
             .retry_delay_ms(failed, has_failed);
-        let ready_at = retry_time(queue, sequence, delay_ms, now);
+        let ready_at = if may_delay {
+            retry_time(queue, sequence, delay_ms, now)
+        } else {
+            None
+        };
         // The entry's message group is recorded only for a delayed retry.
         let group = match &queue.message_groups {
             Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),

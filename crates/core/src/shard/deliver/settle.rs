@@ -168,7 +168,10 @@ impl DeliverySettler<'_> {
         let settlement = match method {
             _ if !requeue => Settlement::Reject,
             Rejection::Reject => Settlement::Fail,
-            Rejection::Nack => Settlement::Requeue,
+            Rejection::Nack => match self.clients.channels.get(&key) {
+                Some(channel) if channel.link_source.is_some() => Settlement::Release,
+                Some(_) | None => Settlement::Requeue,
+            },
         };
         self.settle_delivery_tags(cx, key, tag, multiple, settlement)
     }
@@ -274,10 +277,9 @@ impl DeliverySettler<'_> {
                 self.queues
                     .settle(queue, delivery.sequence, RemovalReason::Rejected);
             }
-            Settlement::Requeue | Settlement::Fail => {
-                let has_failed = settlement == Settlement::Fail;
+            Settlement::Requeue | Settlement::Fail | Settlement::Release => {
                 self.queues
-                    .requeue(self.monitoring, cx.now, delivery, has_failed);
+                    .requeue(self.monitoring, cx.now, delivery, settlement);
             }
         }
     }

@@ -207,7 +207,10 @@ impl Streams {
         {
             let offset = delivery.sequence.0;
             progress.unacked.remove(&offset);
-            if matches!(settlement, Settlement::Requeue | Settlement::Fail) {
+            if matches!(
+                settlement,
+                Settlement::Requeue | Settlement::Fail | Settlement::Release
+            ) {
                 let lowest = progress.lowest_requeued.unwrap_or(offset);
                 progress.lowest_requeued = Some(lowest.min(offset));
             } else {

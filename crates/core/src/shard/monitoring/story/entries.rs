@@ -242,8 +242,8 @@ impl TraceRecorder {
             Settlement::Reject => {
                 self.add_entry_step(&tracked_entry, StepKind::Rejected, Detail::None);
             }
-            Settlement::Requeue | Settlement::Fail if is_stream => return,
-            Settlement::Requeue | Settlement::Fail => {
+            Settlement::Requeue | Settlement::Fail | Settlement::Release if is_stream => return,
+            Settlement::Requeue | Settlement::Fail | Settlement::Release => {
                 let channel = tracked_entry
                     .recipient
                     .and_then(|recipient| recipient.channel);

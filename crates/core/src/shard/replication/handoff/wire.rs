@@ -111,7 +111,7 @@ wire_newtype!(
     QueueId,
     Sequence
 );
-wire_enum!(Settlement { Acknowledge = 0, Reject = 1, Requeue = 2, Fail = 3 });
+wire_enum!(Settlement { Acknowledge = 0, Reject = 1, Requeue = 2, Fail = 3, Release = 4 });
 wire_enum!(DeadLetterReason { Expired = 0, Rejected = 1, MaxLength = 2, DeliveryLimit = 3 });
 
 wire_struct! {
