@@ -121,11 +121,35 @@ impl Settings {
     }
 
     /// Formats the settings as a settings file, with a hash in place of `default_pass`, and
-    /// without the join token and the cluster secret.
+    /// without the redacted settings and the secrets of HTTP shovels.
     pub fn to_toml(&self) -> String {
         let mut printable = self.clone();
         printable.default_pass = self.printable_default_pass();
         printable.redact();
+        for (key, value) in printable.shovels.iter_mut().flatten() {
+            mask_shovel_value(&key.replace('_', "-"), value);
+        }
         toml::to_string(&printable).unwrap_or_default()
+    }
+}
+
+/// Replaces the secrets of an HTTP destination with `***`, which a shovel refuses as a value.
+fn mask_shovel_value(key: &str, value: &mut toml::Value) {
+    match (key, value) {
+        (_, toml::Value::Array(items)) => {
+            for item in items {
+                mask_shovel_value(key, item);
+            }
+        }
+        (_, toml::Value::Table(fields)) => {
+            for (_, field) in fields {
+                mask_shovel_value(key, field);
+            }
+        }
+        ("dest-headers" | "dest-signature-secret", value) => *value = "***".into(),
+        ("dest-uri", toml::Value::String(url)) if crate::is_http_url(url) => {
+            *url = crate::mask_http_url(url);
+        }
+        _ => {}
     }
 }
