@@ -4,6 +4,7 @@
 //! repeat the request's secrets. Dropping the destination cancels its requests.
 
 mod connection;
+mod half_duplex;
 mod request;
 
 use std::sync::Arc;
@@ -26,9 +27,10 @@ use connection::Connection;
 
 const RETRY_AFTER_SECONDS_MAX: u64 = 3600;
 /// The statuses that refuse one message, and not every request.
-const PERMANENT_STATUSES: [StatusCode; 4] = [
+const PERMANENT_STATUSES: [StatusCode; 5] = [
     StatusCode::BAD_REQUEST,
     StatusCode::PAYLOAD_TOO_LARGE,
+    StatusCode::UNSUPPORTED_MEDIA_TYPE,
     StatusCode::UNPROCESSABLE_ENTITY,
     StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
 ];

@@ -12,10 +12,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::RequestFailure;
+use super::half_duplex::HalfDuplex;
 use crate::webhook::Webhook;
 
 /// The limit for the head of a response, and also for its body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_HEADERS_MAX: usize = 500;
 /// The body is read only so that the connection can be reused.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection may be idle and still be reused. Firewalls silently drop idle connections.
@@ -43,7 +45,12 @@ impl Connection {
         let (sender, driver) = Builder::new()
             .title_case_headers(true)
             .max_buf_size(RESPONSE_BYTES_MAX)
-            .handshake(stream)
+            .max_headers(RESPONSE_HEADERS_MAX)
+            // A response that cannot be parsed makes the shovel repeat an accepted message.
+            .ignore_invalid_headers_in_responses(true)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .handshake(HalfDuplex::new(stream))
             .await?;
         Ok(Self {
             sender,
