@@ -7,6 +7,7 @@
 
 mod amqp091;
 mod amqp10;
+mod held;
 mod http;
 mod local;
 mod tunnel;
@@ -90,6 +91,11 @@ pub(crate) enum Event {
         sequence: u64,
         started_at: Instant,
         failure: RequestFailure,
+    },
+    /// Another node has answered the oldest request to dead-letter a delivery.
+    DeadLetterOutcome {
+        /// Why the message is still in its queue, or `None` if it was dead-lettered.
+        kept_reason: Option<String>,
     },
     /// The broker has returned a published message as unroutable.
     Returned(Publish),

@@ -250,6 +250,12 @@ impl Forwarder {
                 result = self.source.receive_events(&mut source_events, should_read) => {
                     result?;
                     source_events.drain(..).for_each(|event| self.on_source_event(event));
+                    // The outcome of a dead-lettering can end the last request in flight.
+                    if cx.spec.webhook().is_some()
+                        && let Some(reason) = self.after_destination_progress(false)
+                    {
+                        return Ok(reason);
+                    }
                 }
                 () = sleep_until_or_forever(Some(wake_at)) => {}
             }
@@ -267,6 +273,10 @@ impl Forwarder {
     /// safe even if the connection is lost, because Menzil does not count a link's requeued
     /// messages as failed deliveries.
     fn may_read(&mut self) -> bool {
+        // The awaited answer can be behind deliveries, whose size the other node limits.
+        if !self.http_failures.awaiting_source.is_empty() {
+            return true;
+        }
         let bytes = self.window.excess_bytes();
         if bytes > 0 && self.source.supports_message_ids() {
             return false;
@@ -401,6 +411,9 @@ impl Forwarder {
                 }
             }
             Event::LeaderChanging => self.moving_end = Some(Side::Source),
+            Event::DeadLetterOutcome { kept_reason } => {
+                self.on_dead_letter_outcome(kept_reason.as_deref());
+            }
             Event::ConsumerStarted
             | Event::Confirm { .. }
             | Event::RequestFailed { .. }
@@ -530,7 +543,10 @@ impl Forwarder {
                 self.window.record_return(&message, drops);
             }
             Event::LeaderChanging => self.moving_end = Some(Side::Destination),
-            Event::Delivery { .. } | Event::ConsumerStarted | Event::QueueLength(_) => {}
+            Event::Delivery { .. }
+            | Event::DeadLetterOutcome { .. }
+            | Event::ConsumerStarted
+            | Event::QueueLength(_) => {}
         }
     }
 

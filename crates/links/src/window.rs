@@ -17,7 +17,7 @@ use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
 /// The bytes that a link may hold regardless of other links.
-const BYTES_MAX: u64 = 16 << 20;
+pub(crate) const BYTES_MAX: u64 = 16 << 20;
 /// A batch ends with the message that brings it to this size.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
 

@@ -1,13 +1,12 @@
 //! The source or destination (an *end*) of a shovel or federation link on this node. It uses an
 //! in-process client, with the permissions of the user who created the link.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
-use menzil_core::{DeadLetterError, Output, Publish, Reply, Request, Shard};
-use menzil_model::{DeliveryTag, Message, Name};
+use menzil_core::{Output, Publish, Reply, Request, Shard};
+use menzil_model::{Message, Name};
 use menzil_node::auth::access::{self, Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
 use menzil_node::client::{Client, ClientError, MessageOrigin};
@@ -15,6 +14,7 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
 
+use super::held::HeldMessages;
 use super::{ConnectContext, Event, LinkError};
 use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
 use crate::pace::Throttle;
@@ -23,9 +23,6 @@ use crate::pace::Throttle;
 /// the users who see the link may have no access to that virtual host.
 pub(crate) const FOREIGN_BLOCK_TEXT: &str =
     "a backlog or the max-bytes limit of the destination blocks publishers";
-
-/// Unacknowledged messages with their delivery tags, in order.
-type HeldMessages = VecDeque<(u64, Arc<Message>)>;
 
 pub(crate) struct LocalConnection {
     pub(super) client: Client,
@@ -105,16 +102,13 @@ impl LocalConnection {
 
     /// Keeps each delivery until it is acknowledged, for [`Self::dead_letter`].
     pub(crate) fn enable_dead_lettering(&mut self) {
-        self.held = Some(HeldMessages::new());
+        self.held = Some(HeldMessages::default());
     }
 
     /// Dead-letters a delivery if a target is certain to keep it. It must still be acknowledged.
-    pub(crate) fn dead_letter(&self, tag: u64) -> Result<(), DeadLetterError> {
-        let mut held = self.held.iter().flatten();
-        let (_, message) = held
-            .find(|(other, _)| *other == tag)
-            .ok_or(DeadLetterError::NotHeld)?;
-        self.client.dead_letter(DeliveryTag(tag), message)
+    pub(crate) fn dead_letter(&self, tag: u64) -> Result<(), &'static str> {
+        let held = self.held.as_ref().ok_or("the link cannot dead-letter")?;
+        held.dead_letter(&self.client, tag)
     }
 
     pub(super) async fn send(&mut self, request: Request) -> Result<(), ClientError> {
@@ -124,8 +118,7 @@ impl LocalConnection {
                 multiple: true,
             } = &request
         {
-            let count = held.partition_point(|(tag, _)| *tag <= delivery_tag.0);
-            held.drain(..count);
+            held.remove_up_to(delivery_tag.0);
         }
         self.client.send(request).await
     }
@@ -206,10 +199,13 @@ impl LocalConnection {
         &mut self,
         events: &mut Vec<Event>,
     ) -> Result<(), LinkError> {
+        let is_full = self.held.as_ref().is_some_and(HeldMessages::is_full);
         tokio::select! {
             biased;
             () = self.admission.wait_for_move() => {}
-            result = Self::receive_output(&mut self.client, self.held.as_mut(), events) => {
+            result = Self::receive_output(&mut self.client, self.held.as_mut(), events),
+                if !is_full =>
+            {
                 return result;
             }
         }
@@ -242,7 +238,7 @@ impl LocalConnection {
                     message: message_to_publish(&message, properties),
                 });
                 if let Some(held) = &mut held {
-                    held.push_back((delivery_tag.0, message));
+                    held.push(delivery_tag.0, message);
                 }
             }
             Output::Confirm { sequence, accepted } => {

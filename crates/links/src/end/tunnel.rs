@@ -132,6 +132,17 @@ impl Tunnel {
             .queue_frame(|out| TunnelRequest::SameVirtualHost(source).encode(out))
     }
 
+    pub(crate) fn enable_dead_lettering(&mut self) -> Result<(), LinkError> {
+        self.connection
+            .queue_frame(|out| TunnelRequest::EnableDeadLettering.encode(out))
+    }
+
+    /// Asks the leader to dead-letter a delivery. It answers with [`Event::DeadLetterOutcome`].
+    pub(crate) fn dead_letter(&mut self, tag: u64) -> Result<(), LinkError> {
+        self.connection
+            .queue_frame(|out| TunnelRequest::DeadLetter(tag).encode(out))
+    }
+
     /// Returns how many messages may be published now, or why the leader blocks publishers.
     pub(super) fn publish_capacity(&self) -> Result<usize, &str> {
         let credit = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);

@@ -13,7 +13,7 @@ impl Forwarder {
     /// Waits for the confirms of what was sent.
     pub(super) async fn drain(&mut self) -> Result<(), LinkError> {
         let mut destination_events = Vec::new();
-        while self.window.in_flight() > 0 {
+        while self.window.in_flight() > self.http_failures.awaiting_source.len() {
             let result = self
                 .destination
                 .wait_for_progress(&mut destination_events)

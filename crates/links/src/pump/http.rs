@@ -3,10 +3,10 @@
 //! Invariant: the message stays unacknowledged and is sent again, unless the source has moved it to
 //! a dead-letter queue. It is never rejected or requeued, because either could discard it.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_core::{DeadLetterError, TransferError};
 use menzil_model::{Name, Properties, Value};
 use tokio::time::Instant;
 
@@ -24,6 +24,9 @@ pub(super) const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 /// recorded, so that they do not fill the log.
 const FAILED_AFTER: Duration = Duration::from_secs(1);
 
+const REMOTE_SOURCE_REASON: &str = "its source is a connection to a broker: give src-uri no host, \
+    or move the messages to a local queue with another shovel";
+
 /// The recent failures of an HTTP destination.
 #[derive(Default)]
 pub(super) struct HttpFailures {
@@ -33,6 +36,16 @@ pub(super) struct HttpFailures {
     not_before: Option<Instant>,
     last_error: String,
     has_logged_dead_letter: bool,
+    /// The requests whose messages another node was asked to dead-letter, in order. They count as in
+    /// flight until it answers, so the concurrency limits them.
+    pub(super) awaiting_source: VecDeque<FailedRequest>,
+}
+
+pub(super) struct FailedRequest {
+    sequence: u64,
+    tag: u64,
+    started_at: Instant,
+    failure: RequestFailure,
 }
 
 /// Prepares the source of an HTTP shovel, and refuses one that could discard waiting messages.
@@ -42,6 +55,8 @@ pub(super) fn prepare_source(
 ) -> Result<(), LinkError> {
     if let BrokerConnection::Local(local) = source {
         local.enable_dead_lettering();
+    } else if let BrokerConnection::Tunnel(tunnel) = source {
+        tunnel.enable_dead_lettering()?;
     }
     if source.supports_message_ids() || is_classic(queue) || has_no_delivery_limit(queue) {
         return Ok(());
@@ -61,43 +76,69 @@ impl Forwarder {
         started_at: Instant,
         failure: RequestFailure,
     ) {
-        let mut text = failure.text;
-        let mut has_left_source = false;
-        if failure.is_permanent {
-            match self.dead_letter(sequence) {
-                Ok(()) => has_left_source = true,
-                Err(reason) => {
-                    text.extend(["; the message is kept, because ", reason]);
-                    text.extend(self.advice_to_skip(sequence));
-                }
-            }
-        }
-        let multiple = false;
-        self.window.confirm(sequence, multiple, has_left_source);
-        if has_left_source {
-            self.report_dead_letter(&text);
+        let Some(tag) = self.window.tag_of(sequence) else {
+            return;
+        };
+        let request = FailedRequest {
+            sequence,
+            tag,
+            started_at,
+            failure,
+        };
+        if !request.failure.is_permanent {
+            self.keep_for_retry(request);
             return;
         }
-        let failures = &mut self.http_failures;
-        let not_before = Instant::now() + failure.retry_after;
-        failures.not_before = failures.not_before.max(Some(not_before));
-        failures.since.get_or_insert(started_at);
-        failures.last_error = text;
+        match &mut self.source {
+            BrokerConnection::Local(source) => {
+                let kept_reason = source.dead_letter(tag).err();
+                self.settle_refusal(request, kept_reason);
+            }
+            BrokerConnection::Tunnel(source) => match source.dead_letter(tag) {
+                Ok(()) => self.http_failures.awaiting_source.push_back(request),
+                Err(error) => self.settle_refusal(request, Some(&error.text)),
+            },
+            BrokerConnection::Amqp091(_)
+            | BrokerConnection::Amqp10(_)
+            | BrokerConnection::Http(_) => {
+                self.settle_refusal(request, Some(REMOTE_SOURCE_REASON));
+            }
+        }
     }
 
-    /// Dead-letters the message of a request, or says why that is not possible.
-    fn dead_letter(&self, sequence: u64) -> Result<(), &'static str> {
-        let BrokerConnection::Local(source) = &self.source else {
-            return Err(
-                "its queue is not on this node: define the shovel in the queue's virtual \
-                        host, with a src-uri that has no host",
-            );
-        };
-        self.window
-            .tag_of(sequence)
-            .ok_or(DeadLetterError::NotHeld)
-            .and_then(|tag| source.dead_letter(tag))
-            .map_err(describe)
+    pub(super) fn on_dead_letter_outcome(&mut self, kept_reason: Option<&str>) {
+        // If the destination was replaced meanwhile, the sequence can belong to another message.
+        if let Some(request) = self.http_failures.awaiting_source.pop_front()
+            && self.window.tag_of(request.sequence) == Some(request.tag)
+        {
+            self.settle_refusal(request, kept_reason);
+        }
+    }
+
+    /// Ends a refused request. Its message was dead-lettered unless there is a `kept_reason`.
+    fn settle_refusal(&mut self, mut request: FailedRequest, kept_reason: Option<&str>) {
+        let text = &mut request.failure.text;
+        if let Some(reason) = kept_reason {
+            text.extend(["; the message is kept, because ", reason]);
+            text.extend(self.advice_to_skip(request.sequence));
+            self.keep_for_retry(request);
+        } else {
+            let multiple = false;
+            let is_accepted = true;
+            self.window.confirm(request.sequence, multiple, is_accepted);
+            self.report_dead_letter(text);
+        }
+    }
+
+    fn keep_for_retry(&mut self, request: FailedRequest) {
+        let multiple = false;
+        let is_accepted = false;
+        self.window.confirm(request.sequence, multiple, is_accepted);
+        let failures = &mut self.http_failures;
+        let not_before = Instant::now() + request.failure.retry_after;
+        failures.not_before = failures.not_before.max(Some(not_before));
+        failures.since.get_or_insert(request.started_at);
+        failures.last_error = request.failure.text;
     }
 
     /// Says how to skip a stream's message, if that would skip no other.
@@ -148,29 +189,5 @@ impl Forwarder {
         }
         self.retry_at = Some(retry_at);
         None
-    }
-}
-
-fn describe(error: DeadLetterError) -> &'static str {
-    match error {
-        DeadLetterError::NotHeld => "the shovel no longer holds it",
-        DeadLetterError::Stream => "a stream has no dead letters: make the server accept it",
-        DeadLetterError::NoExchange => {
-            "its queue has no dead-letter exchange: set one with a policy"
-        }
-        DeadLetterError::Unroutable => {
-            "the dead-letter exchange is missing or has no route for it: bind a queue to it"
-        }
-        DeadLetterError::Cycle => {
-            "the dead-letter exchange routes it back to its queue: set a dead-letter routing key"
-        }
-        DeadLetterError::Target(TransferError::DiskFull) => "the disk is full: free some space",
-        DeadLetterError::Target(error) if error.is_temporary() => {
-            "a dead-letter queue is full: consume from it, or raise its limit"
-        }
-        DeadLetterError::Target(_) => {
-            "no target of the dead-letter exchange is certain to keep it: bind a durable queue \
-             without limits"
-        }
     }
 }

@@ -5,11 +5,13 @@ import contextlib
 import hmac
 import json
 import re
+import socket
 import ssl
 import threading
 
 import pytest
 
+from cluster import Cluster
 from mqtt_node import node  # noqa: F401
 from support.http_receiver import Receiver, response
 from support.links import ALL, Site, Wire, ends, first_copies, numbers
@@ -18,6 +20,7 @@ from tls_fixtures import complaint, menzil, pki  # noqa: F401
 
 PARAMETER, LINK = "parameters/shovel/%2F/s", "links/%2F/shovel:s"
 SOURCE = {"src-uri": "amqp://", "src-queue": "a"}
+DEAD_LETTERING = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
 @pytest.fixture
@@ -97,6 +100,67 @@ def test_retry_after_delays_the_next_request(here, receiver):
     receiver.answer = lambda _: response(429, "Retry-After: 3000")
     shovel(here, receiver.url)
     assert "429" in here.failure() and len(receiver.requests) == 1
+
+
+@pytest.mark.parametrize("source", ["local", "amqp10"])
+def test_an_edit_keeps_the_order_of_a_queue_with_a_retry_delay(here, receiver, source):
+    here.declare("a", {"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 3_600_000})
+    here.publish("a", numbers(0, 4))
+    receiver.answer = lambda request: 200 if "/new" in request.line else 503
+    keys = {"src_queue": None, "src_prefetch_count": 2} | ends(source, "src", here.uri, "a")
+    shovel(here, receiver.url, **keys)
+    reports(here, "503")
+    here.api.put(f"{PARAMETER}/pause")
+    until(lambda: here.length("a") == 4)
+    shovel(here, f"{receiver.url}/new", **keys)
+    here.api.put(f"{PARAMETER}/resume")
+    until(lambda: first_copies(receiver.accepted) == numbers(0, 4))
+
+
+def test_an_early_response_neither_truncates_its_request_nor_is_missed(here):
+    here.declare("dead")
+    here.declare("a", DEAD_LETTERING)
+    body = b"x" * 12_000_000
+    here.publish("a", [body, body])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(120)
+        shovel(here, f"http://127.0.0.1:{listener.getsockname()[1]}", dest_timeout=300)
+        for status in 200, 413:
+            with listener.accept()[0] as sock, sock.makefile("rb") as reader:
+                while reader.readline().strip():
+                    pass
+                sock.sendall(response(status, "Connection: close"))
+                if status == 200:
+                    assert here.count("a") == 2
+                    assert len(reader.read(len(body))) == len(body)
+    until(lambda: here.count("a") == 0 and here.count("dead") == 1)
+
+
+def test_unusual_headers_do_not_hide_a_status(here, receiver):
+    here.declare("a")
+    here.publish("a", [b"m"])
+    receiver.answer = lambda _: response(200, "Space : a", "Folded: a", " b", "no colon", *["Many: a"] * 120)
+    shovel(here, receiver.url)
+    here.reaches(forwarded=1)
+
+
+def test_a_refused_message_is_dead_lettered_by_the_node_that_leads_its_queue(receiver):
+    with Cluster(3) as cluster:
+        for vhost in "v", "w", "x":
+            cluster[0].api("PUT", f"vhosts/{vhost}")
+            cluster[0].api("PUT", f"permissions/{vhost}/guest", ALL)
+        cluster.wait_until_replicated()
+        vhost = max("v", "w", "x", key=lambda vhost: cluster.leader(vhost) is not cluster.leader())
+        site = Site(cluster.leader())
+        site.declare("a", DEAD_LETTERING)
+        site.publish("a", [b"0", b"bad", b"bad", b"1"])
+        receiver.answer = lambda request: 415 if request.body == b"bad" else 200
+        keys = {"dest-uri": receiver.url, "src-prefetch-count": 1, "reconnect-delay": 0.1}
+        site.api.put(f"parameters/shovel/{vhost}/s", {"value": SOURCE | keys})
+        reports(site, "no route")
+        site.declare("dead")
+        until(lambda: site.count("a") == 0)
+        assert first_copies(receiver.accepted) == numbers(0, 2) and site.bodies("dead") == [b"bad"] * 2
 
 
 def test_concurrency_is_reached_and_not_exceeded(here, receiver):
@@ -227,7 +291,10 @@ def test_only_an_administrator_may_use_an_unlisted_server(node, receiver, tmp_pa
 
 def test_the_url_of_a_shovel_in_the_settings_is_hidden(node, receiver, tmp_path):
     url = f"{receiver.url}/s3cret"
-    here = Site(node(f'[[shovels]]\nname = "s"\nsrc_uri = "amqp://"\nsrc_queue = "a"\ndest_uri = "{url}"\n'))
+    here = Site(node(f'[[shovels]]\nname = "s"\nsrc_uri = "amqp://"\nsrc_queue = "a"\ndest_uri = "{url}"\n'
+                     'dest-headers = {Key = "s3cret"}\ndest_signature_secret = "s3cret"\n'))
+    printed = menzil("server", *here.server.settings, "--print-config").stdout
+    assert "s3cret" not in printed and "enter that value again" in complaint(tmp_path, printed)
     here.reaches(state="running")
     assert "s3cret" not in ctl(here, "environment") + complaint(tmp_path, f'shovels = "{url}"\n')
 

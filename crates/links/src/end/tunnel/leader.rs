@@ -134,7 +134,12 @@ impl ServedEnd<'_> {
                 None if self.connection.has_frame() => {}
                 None => return Ok(ControlFlow::Continue(())),
                 Some(TunnelRequest::Close) => return Ok(ControlFlow::Break(())),
-                Some(TunnelRequest::Send(request)) => self.end.client.send(request).await?,
+                Some(TunnelRequest::Send(request)) => self.end.send(request).await?,
+                Some(TunnelRequest::EnableDeadLettering) => self.end.enable_dead_lettering(),
+                Some(TunnelRequest::DeadLetter(tag)) => {
+                    let kept_reason = self.end.dead_letter(tag).err().map(str::to_owned);
+                    self.forward_event(Event::DeadLetterOutcome { kept_reason })?;
+                }
                 Some(TunnelRequest::Call(request)) => {
                     let declared = declared_queue(&request);
                     let result = self.end.call(request).await;

@@ -3,10 +3,11 @@
 //!
 //! ```text
 //! request  := Open vhost [creator] | ReopenChannel | Call method | Send method | Identify ids
-//!           | Publish message | Close
+//!           | Publish message | Close | SameVirtualHost queue | EnableDeadLettering | DeadLetter tag
 //! response := Done is_stream count | Failed code text | Blocked text
 //!           | Delivery flags [id] tag message | Confirm multiple is_accepted sequence
 //!           | Returned message | ConsumerStarted | QueueLength count | LeaderChanging
+//!           | DeadLetterOutcome [text]
 //! ```
 //! `Open`, `ReopenChannel`, `Call` and `Close` are answered with `Done` or `Failed`. A method is
 //! encoded as in AMQP 0-9-1.
@@ -37,6 +38,10 @@ pub(super) enum TunnelRequest {
     Close,
     /// The link's source is this queue in the destination's virtual host. It needs release 0.4.
     SameVirtualHost(Name),
+    /// Only an HTTP shovel sends this and [`Self::DeadLetter`], and it needs release 0.4.
+    EnableDeadLettering,
+    /// Dead-letters the delivery with this tag, if a target is certain to keep it.
+    DeadLetter(u64),
 }
 
 /// A reply or a notification from the leader to the link.
@@ -80,6 +85,11 @@ impl TunnelRequest {
                 put_message(message, out);
             }
             Self::Close => out.put_u8(CLOSE),
+            Self::EnableDeadLettering => out.put_u8(ENABLE_DEAD_LETTERING),
+            Self::DeadLetter(tag) => {
+                out.put_u8(DEAD_LETTER);
+                out.put_u64(*tag);
+            }
             Self::SameVirtualHost(source) => {
                 out.put_u8(SAME_VIRTUAL_HOST);
                 out.put_short_string(source.as_bytes());
@@ -109,6 +119,8 @@ impl TunnelRequest {
             IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
             PUBLISH => Self::Publish(read_message(reader)?),
             CLOSE => Self::Close,
+            ENABLE_DEAD_LETTERING => Self::EnableDeadLettering,
+            DEAD_LETTER => Self::DeadLetter(reader.u64().ok()?),
             SAME_VIRTUAL_HOST => Self::SameVirtualHost(read_name(reader)?),
             _ => return None,
         })
@@ -195,6 +207,10 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             out.put(&[CONFIRM, 0, 0]);
             out.put_u64(*sequence);
         }
+        Event::DeadLetterOutcome { kept_reason } => {
+            out.put_u8(DEAD_LETTER_OUTCOME);
+            out.put(kept_reason.as_deref().unwrap_or_default().as_bytes());
+        }
         Event::Returned(message) => {
             out.put_u8(RETURNED);
             put_message(message, out);
@@ -229,6 +245,9 @@ fn read_event(kind: u8, reader: &mut Reader<'_>) -> Option<Event> {
             multiple: read_flag(reader)?,
             is_accepted: read_flag(reader)?,
             sequence: reader.u64().ok()?,
+        },
+        DEAD_LETTER_OUTCOME => Event::DeadLetterOutcome {
+            kept_reason: (!reader.is_empty()).then(|| text_of(reader.rest())),
         },
         RETURNED => Event::Returned(read_message(reader)?),
         LEADER_CHANGING => Event::LeaderChanging,
@@ -280,6 +299,8 @@ const IDENTIFY: u8 = 5;
 const PUBLISH: u8 = 6;
 const CLOSE: u8 = 7;
 const SAME_VIRTUAL_HOST: u8 = 8;
+const ENABLE_DEAD_LETTERING: u8 = 9;
+const DEAD_LETTER: u8 = 10;
 
 // The first byte of each kind of response.
 const DONE: u8 = 1;
@@ -291,3 +312,4 @@ const RETURNED: u8 = 6;
 const CONSUMER_STARTED: u8 = 7;
 const QUEUE_LENGTH: u8 = 8;
 const LEADER_CHANGING: u8 = 9;
+const DEAD_LETTER_OUTCOME: u8 = 10;
