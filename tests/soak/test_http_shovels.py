@@ -5,6 +5,8 @@ HTTP_SHOVEL_MESSAGES sets the number of messages.
 
 import contextlib
 import os
+import select
+import socket
 import subprocess
 import time
 
@@ -13,7 +15,7 @@ import pytest
 from cluster import Cluster
 from command_line import binary
 from mqtt_node import node  # noqa: F401
-from support.http_receiver import Receiver
+from support.http_receiver import Receiver, response
 from support.links import Site, first_copies
 from support.polling import until
 
@@ -46,16 +48,44 @@ def check(site, receiver, concurrency):
     print(f"none of {COUNT} messages lost, {len(receiver.accepted) - len(arrived)} duplicates")
 
 
-def test_a_shovel_moves_5000_messages_a_second(node, receiver):
+def accept_all(listener):
+    """Accepts COUNT requests in one thread and without parsing them, so that the receiver does not limit the rate.
+
+    Returns their bodies. All have the same length, and a connection has one request at a time.
+    """
+    bodies, unfinished, accepted, length = [], {}, response(200), len(BODIES[0])
+    with contextlib.ExitStack() as connections:
+        while len(bodies) < COUNT:
+            readable = select.select([listener, *unfinished], [], [], 120)[0]
+            assert readable, f"the shovel stopped after {len(bodies)} messages"
+            for sock in readable:
+                if sock is listener:
+                    unfinished[connections.enter_context(listener.accept()[0])] = b""
+                elif not (data := sock.recv(4096)):
+                    del unfinished[sock]
+                elif (request := unfinished[sock] + data).endswith(b"\r\n\r\n", 0, -length):
+                    sock.sendall(accepted)
+                    bodies.append(request[-length:])
+                    unfinished[sock] = b""
+                else:
+                    unfinished[sock] = request
+    return bodies
+
+
+def test_a_shovel_moves_5000_messages_a_second(node):
     rates = {}
     for concurrency in 1, 8:
         site = Site(node())
         fill(site)
-        began = time.monotonic()
-        site.shovel(src_queue="a", dest_uri=receiver.url, dest_concurrency=concurrency, dest_signature_secret="key")
+        began, cpu_began = time.monotonic(), time.process_time()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            site.shovel(src_queue="a", dest_uri=url, dest_concurrency=concurrency, dest_signature_secret="key")
+            bodies = accept_all(listener)
         site.reaches(forwarded=COUNT)
         rates[concurrency] = round(COUNT / (time.monotonic() - began))
-        receiver.requests.clear()
+        print(f"the receiver used {(time.process_time() - cpu_began) / COUNT * 1e6:.0f} µs of CPU per message")
+        assert sorted(bodies) == BODIES
     print(f"messages a second, by concurrency: {rates}")
     assert max(rates.values()) >= 5000
 
