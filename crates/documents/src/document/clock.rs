@@ -48,14 +48,14 @@ impl DeviceClock {
             _ => leaf.to_time_ms(),
         };
         let time = time.ok_or("unreadable")?;
-        if time < SET_CLOCK_TIME_MIN || !time::is_plausible(time, received_at) {
+        let lateness_seconds = received_at.saturating_sub(time.cast_unsigned()) / 1000;
+        let is_late = self.lateness_seconds_max.map(|max| lateness_seconds > max);
+        // A rule for historical readings can allow the year 2000.
+        let is_reset = time < SET_CLOCK_TIME_MIN && is_late != Some(false);
+        if is_reset || !time::is_plausible(time, received_at) {
             return Err("implausible");
         }
-        let lateness_seconds = received_at.saturating_sub(time.cast_unsigned()) / 1000;
-        if self
-            .lateness_seconds_max
-            .is_some_and(|max| lateness_seconds > max)
-        {
+        if is_late == Some(true) {
             return Err("late");
         }
         Ok(time)

@@ -1,6 +1,7 @@
 //! Visits the leaves of a JSON object, which are its values other than nested objects, without
 //! building a tree. An array is one leaf, and its elements are not visited.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use jiff::tz::TimeZone;
@@ -14,6 +15,9 @@ pub(crate) const SHORT_ARRAY_MAX: usize = 16;
 
 /// The longest text that is read as a number, including its padding.
 pub(crate) const PRINTED_NUMBER_BYTES_MAX: usize = 256;
+
+/// From 2^53 on, different integers can give the same float.
+const ROUNDED_INTEGER_MIN: f64 = 9_007_199_254_740_992.0;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Leaf<'a> {
@@ -66,6 +70,9 @@ pub(crate) fn text_at(json: &str, wanted_path: &str) -> Option<String> {
         if path == wanted_path {
             found = match leaf {
                 Leaf::Text(text) => Some(text.to_owned()),
+                Leaf::Number(number) if number.abs() >= ROUNDED_INTEGER_MIN => {
+                    raw_value_at(json, path).map(str::to_owned)
+                }
                 Leaf::Number(number) => Some(number.to_string()),
                 Leaf::Unsigned(number) => Some(number.to_string()),
                 Leaf::Boolean(_) | Leaf::Array(_) | Leaf::Null => None,
@@ -73,6 +80,17 @@ pub(crate) fn text_at(json: &str, wanted_path: &str) -> Option<String> {
         }
     });
     found
+}
+
+/// Returns the JSON of the value at a dotted path.
+fn raw_value_at<'a>(json: &'a str, path: &str) -> Option<&'a str> {
+    let members: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
+    members
+        .into_iter()
+        .find_map(|(key, value)| match path.strip_prefix(&key)? {
+            "" => Some(value.get()),
+            rest => raw_value_at(value.get(), rest.strip_prefix('.')?),
+        })
 }
 
 /// Calls `on_leaf` with every leaf and its dotted path, for which `path` is the buffer.

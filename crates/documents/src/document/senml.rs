@@ -89,13 +89,21 @@ impl Pack {
             match (label, leaf) {
                 ("n", Leaf::Text(name)) => name.clone_into(&mut fields.name),
                 ("u", Leaf::Text(unit)) => fields.unit = Some(unit.to_owned()),
-                ("t", _) => fields.time = leaf.to_number(),
-                ("v", _) => fields.value = leaf.to_number(),
-                ("s", _) => fields.sum = leaf.to_number(),
+                ("t", _) => fields.time = read_number(leaf),
+                ("v", _) => fields.value = read_number(leaf),
+                ("s", _) => fields.sum = read_number(leaf),
                 ("vb", Leaf::Boolean(value)) => boolean = Some(value),
                 _ => {}
             }
         });
         (own, boolean)
     }
+}
+
+/// Reads a field that must be a number, also if the device has put it in a string.
+fn read_number(leaf: Leaf<'_>) -> Option<f64> {
+    if let Leaf::Text(text) = leaf {
+        return leaves::parse_printed(text.as_bytes());
+    }
+    leaf.to_number()
 }

@@ -185,6 +185,9 @@ impl<'a> DocumentReader<'a> {
         let mut times = Times::default();
         let mut values = Values {
             rule: self.rule,
+            is_split_at_path: on_skip.is_some()
+                && self.rule.has_split_path
+                && self.row.doc.contains(r#""_element":"#),
             on_reading,
             on_skip,
             payload: PlainPayload::default(),
@@ -264,11 +267,15 @@ struct Record {
     field: String,
     value: Option<f64>,
     sum: Option<f64>,
+    /// The string value `vs`.
+    text: Option<String>,
 }
 
 /// Turns the leaves of a document into readings.
 struct Values<'a> {
     rule: &'a ReadingRule,
+    /// Whether the rule's `split_path` has found an array. It is set only with `on_skip`.
+    is_split_at_path: bool,
     on_reading: &'a mut dyn FnMut(&str, f64),
     on_skip: Option<OnSkip<'a>>,
     payload: PlainPayload,
@@ -283,6 +290,10 @@ impl Values<'_> {
                 (senml::FIELD, Leaf::Text(field)) => field.clone_into(&mut self.record.field),
                 (senml::VALUE, _) => self.record.value = leaf.to_number(),
                 (senml::SUM, _) => self.record.sum = leaf.to_number(),
+                ("vs", Leaf::Text(text)) => {
+                    self.record.text = Some(text.to_owned());
+                    return;
+                }
                 _ if senml::LABELS.contains(&path) => return,
                 _ => {}
             }
@@ -347,7 +358,7 @@ impl Values<'_> {
             leaves::for_each_leaf(element, &mut String::new(), &mut |_, leaf| {
                 if is_short && rule.arrays == Some(true) {
                     self.add_value(&element_path, leaf);
-                } else if leaf.to_number().is_some() && rule.selects(&element_path) {
+                } else if can_be_reading(rule, leaf) && rule.selects(&element_path) {
                     self.skip(
                         path,
                         if is_short {
@@ -365,11 +376,11 @@ impl Values<'_> {
     fn explain_objects(&mut self, path: &str, first: &str) {
         let mut has_readings = false;
         leaves::for_each_leaf(first, &mut String::new(), &mut |inner, leaf| {
-            has_readings |= leaf.to_number().is_some() && self.rule.selects(inner);
+            has_readings |= can_be_reading(self.rule, leaf) && self.rule.selects(inner);
         });
         if path == "payload" && self.rule.senml.is_none() && resembles_senml(first) {
             self.skip(path, Skip::Senml);
-        } else if has_readings && !self.rule.has_split_path {
+        } else if has_readings && !self.is_split_at_path {
             self.skip(path, Skip::ObjectArray);
         }
     }
@@ -393,7 +404,18 @@ impl Values<'_> {
     }
 
     fn add_record(&mut self) {
-        let Record { field, value, sum } = std::mem::take(&mut self.record);
+        let Record {
+            field,
+            value,
+            sum,
+            text,
+        } = std::mem::take(&mut self.record);
+        if let Some(text) = text
+            && value.is_none()
+            && !field.is_empty()
+        {
+            self.add_value(&field, Leaf::Text(&text));
+        }
         self.add_number(&field, value);
         if sum.is_some() {
             self.add_number(&format!("{field}_sum"), sum);
@@ -415,6 +437,18 @@ impl Values<'_> {
         if let Some(on_skip) = &mut self.on_skip {
             on_skip(path, skip);
         }
+    }
+}
+
+/// Whether a value is a number, or would be read by an option that the rule has not turned off.
+fn can_be_reading(rule: &ReadingRule, leaf: Leaf<'_>) -> bool {
+    match leaf {
+        Leaf::Number(_) | Leaf::Unsigned(_) => true,
+        Leaf::Text(text) => {
+            rule.text_numbers != Some(false) && leaves::parse_printed(text.as_bytes()).is_some()
+        }
+        Leaf::Boolean(_) => rule.booleans != Some(false),
+        Leaf::Array(_) | Leaf::Null => false,
     }
 }
 

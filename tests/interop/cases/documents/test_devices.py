@@ -151,6 +151,12 @@ def test_a_preview_shows_readings_and_refuses_wrong_rules(node):
         ({"split_path": "a"}, {"a": [1] * 100, "b": "x" * 100_000}, {}, "too long"),
         ({"senml": True}, [{"bn": "urn:a", "u": "lat", "v": 1, "t": -5}, {"n": ":w", "s": 2}],
          {"7/urn:a lat": 1, "7/urn:a w_sum": 2}, ""),
+        ({"device_field": "a.id"}, {"a": {"id": 10**20 + 1}, "c": 1}, {f"7/{10**20 + 1} c": 1}, ""),
+        ({"split_path": "b"}, {"a": [{"c": 1}]}, {}, "`split_path`"),
+        ({"split_path": "b"}, {"a": [{"c": 1}], "b": [{"c": 2}]}, {"7 c": 2}, ""),
+        ({}, {"a": ["4.2"]}, {}, "`arrays`"),
+        ({"senml": True}, [{"n": "a", "bv": 1, "v": "4"}, {"n": "b", "vs": "2"}], {"7 a": 5}, "`text_numbers`"),
+        ({"time_field": "t", "max_lateness_seconds": 4 * 10**9}, {"t": "2000-06-01", "c": 1}, {"7 c": 1}, ""),
         ({"topic": "other"}, {"c": 1}, {}, "does not match"),
         ({"exchange": "amq.topic", "booleans": True}, {"c": False}, {"7 c": 0}, ""),
     ]:
