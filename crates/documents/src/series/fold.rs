@@ -8,6 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::alerts::Evaluator;
+use super::arrivals::Arrival;
 use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
@@ -77,8 +78,10 @@ struct PendingSeries {
     field: String,
     /// The summaries of the series' quarter hours.
     summaries: Vec<Summary>,
-    /// The id of the last document that contributed a reading.
-    last_id: u64,
+    /// The last document that contributed a reading.
+    arrival: Arrival,
+    /// The length of the first document's topic, if `topic` adds a device to it.
+    gateway_bytes: Option<usize>,
 }
 
 impl TopicFields {
@@ -118,7 +121,8 @@ impl PendingSeries {
             field: &self.field,
             latest,
             first_id: self.summaries.iter().map(|summary| summary.min_id).min()?,
-            arrival_id: self.last_id.cast_signed(),
+            arrival: self.arrival,
+            gateway: self.gateway_bytes.and_then(|bytes| self.topic.get(..bytes)),
         })
     }
 }
@@ -184,7 +188,7 @@ impl Aggregator {
         if !self.values.is_empty() && self.first_time.is_none_or(|first| time < first) {
             self.first_time = Some(time);
         }
-        self.summarize_values(row.id, time);
+        self.summarize_values(Arrival::from_row(row), time);
     }
 
     /// Fills `values` from a document and adds the missing series. Returns the readings' time.
@@ -213,7 +217,8 @@ impl Aggregator {
                     topic: topic.to_owned(),
                     field: field.to_owned(),
                     summaries: Vec::new(),
-                    last_id: 0,
+                    arrival: Arrival::default(),
+                    gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
                 });
             }
         });
@@ -224,19 +229,19 @@ impl Aggregator {
     }
 
     /// Moves the readings in `values` into the summaries of their series.
-    fn summarize_values(&mut self, document_id: u64, time: i64) {
+    fn summarize_values(&mut self, arrival: Arrival, time: i64) {
         for (position, value) in self.values.drain(..) {
             // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
             if let Some(pending) = self
                 .series
                 .get_mut(position)
-                .filter(|pending| pending.last_id != document_id)
+                .filter(|pending| pending.arrival != arrival)
             {
-                pending.last_id = document_id;
+                pending.arrival = arrival;
                 let summary = Summary::from_reading(Reading {
                     value,
                     time,
-                    id: document_id.cast_signed(),
+                    id: arrival.id,
                 });
                 self.alerts
                     .add(position, &pending.topic, &pending.field, summary.last);

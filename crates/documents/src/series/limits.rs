@@ -4,11 +4,15 @@
 //!
 //! Invariant: earlier limits delete only rollups that the leader has deleted.
 
+use std::collections::{BTreeMap, HashMap};
+
 use serde::{Deserialize, Serialize};
 
-use super::tables::Tables;
+use super::size::select_integer;
+use super::tables::{Entry, Tables, topic_literal};
 use super::{Resolution, State};
 use crate::Error;
+use crate::sink::Dialect;
 
 /// The number of earlier limits that are kept.
 const HISTORY_MAX: usize = 16;
@@ -29,6 +33,60 @@ pub fn topic_series_max(series_max: u64) -> u64 {
         .clamp(100, 1000)
         .max(series_max / 100)
         .min(series_max)
+}
+
+/// Counts the series of *gateways*, which are topics whose messages name their devices. A gateway can
+/// invent names, so it gets the last tenth of `series_max` only within the share of one device.
+#[derive(Default)]
+pub(super) struct GatewayCounts<'a> {
+    /// The stored series of each gateway, up to the share.
+    stored: HashMap<&'a str, u64>,
+    /// The series that are not stored yet, by topic.
+    added: BTreeMap<&'a str, u64>,
+}
+
+impl<'a> GatewayCounts<'a> {
+    pub(super) fn add(&mut self, topic: &'a str) {
+        *self.added.entry(topic).or_default() += 1;
+    }
+
+    /// Whether the entry's gateway may have no further series.
+    pub(super) fn refuses(
+        &mut self,
+        tables: &mut Tables<'_>,
+        state: &State,
+        entry: &Entry<'a>,
+    ) -> Result<bool, Error> {
+        let series_max = state.details.series_max;
+        let reserve = series_max - series_max / 10..series_max;
+        let Some(gateway) = entry.gateway else {
+            return Ok(false);
+        };
+        if !reserve.contains(&state.details.series_count) {
+            return Ok(false);
+        }
+        let share = topic_series_max(series_max);
+        // `0` is the character after `/`.
+        let start = format!("{gateway}/");
+        let end = format!("{gateway}0");
+        let stored = match self.stored.get(gateway) {
+            Some(count) => *count,
+            None => tables.count_series(&start, &end, share)?,
+        };
+        let mut count = stored;
+        let is_full = count >= share
+            || self
+                .added
+                .range(start.as_str()..end.as_str())
+                .any(|(_, added)| {
+                    count += added;
+                    count >= share
+                });
+        // A full gateway need not be counted again.
+        self.stored
+            .insert(gateway, if is_full { share } else { stored });
+        Ok(is_full)
+    }
 }
 
 impl State {
@@ -72,6 +130,22 @@ impl State {
 }
 
 impl Tables<'_> {
+    /// Counts at most `limit` of the series whose topics are from `start` to before `end`.
+    fn count_series(&mut self, start: &str, end: &str, limit: u64) -> Result<u64, Error> {
+        let topic = match self.db.dialect() {
+            Dialect::Sqlite => "topic",
+            Dialect::Postgres => r#"topic COLLATE "C""#,
+        };
+        let select = format!(
+            "SELECT count(*) FROM (SELECT 1 FROM {} WHERE {topic} >= {} AND {topic} < {} \
+             LIMIT {limit}) AS found",
+            self.series,
+            topic_literal(start),
+            topic_literal(end)
+        );
+        Ok(select_integer(self, &select)?.cast_unsigned())
+    }
+
     /// Adds the current limits to the earlier ones. Call it before changing them.
     pub(super) fn end_limits(&mut self, state: &mut State) -> Result<(), Error> {
         let ended = EarlierLimits {

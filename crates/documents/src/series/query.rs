@@ -142,9 +142,9 @@ impl<'a> Series<'a> {
         self.read(deadline, |tables| {
             // `select` completes this condition by comparing the column with `keys`.
             let condition = if field.is_some() { "WHERE field" } else { "" };
-            let arrival_id = tables.arrival_id_sql()?;
+            let arrival = tables.arrival_time_sql()?;
             let select = format!(
-                "SELECT {LATEST_SELECT_LIST}, series, topic, field, {arrival_id} FROM {} AS own {condition}",
+                "SELECT {LATEST_SELECT_LIST}, series, topic, field, {arrival} FROM {} AS own {condition}",
                 tables.series
             );
             // PostgreSQL refuses a NUL, which no stored name has.
@@ -162,7 +162,7 @@ impl<'a> Series<'a> {
                         field: field.to_owned(),
                         time,
                         value,
-                        received_at: row.integer(6)? / 1000,
+                        received_at: row.integer(6)?,
 number: row.integer(3)?,
                     });
                     memory.grow(size_of::<LatestReading>() + topic.len() + field.len())

@@ -40,7 +40,7 @@ impl Series<'_> {
     }
 }
 
-fn select_integer(tables: &mut Tables<'_>, select: &str) -> Result<i64, Error> {
+pub(super) fn select_integer(tables: &mut Tables<'_>, select: &str) -> Result<i64, Error> {
     let mut value = 0;
     tables.db.select(select, None, &mut |row| {
         value = row.integer(0)?;

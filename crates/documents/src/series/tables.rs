@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use menzil_model::CollectionName;
 
+use super::arrivals::Arrival;
+use super::limits::GatewayCounts;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
 use crate::Error;
@@ -59,9 +61,11 @@ pub(super) struct Entry<'a> {
     pub(super) topic: &'a str,
     pub(super) field: &'a str,
     pub(super) latest: Reading,
-    /// The lowest and the highest id of the documents that are being added to the series.
+    /// The first and the last of the documents that are being added to the series.
     pub(super) first_id: i64,
-    pub(super) arrival_id: i64,
+    pub(super) arrival: Arrival,
+    /// The topic of the message, if the series' topic adds a device to it.
+    pub(super) gateway: Option<&'a str>,
 }
 
 impl RollupRow {
@@ -281,6 +285,7 @@ impl<'a> Tables<'a> {
             stored.insert((topic.as_str(), field.as_str()), Some((*number, *latest)));
         }
 
+        let mut gateways = GatewayCounts::default();
         let mut numbers = Vec::new();
         let mut changed = HashMap::new();
         let mut arrivals = BTreeMap::new();
@@ -288,9 +293,12 @@ impl<'a> Tables<'a> {
             let stored_series = stored.entry((entry.topic, entry.field)).or_default();
             let number_to_update = match *stored_series {
                 Some((number, latest)) => entry.latest.supersedes(latest).then_some(number),
+                None if gateways.refuses(self, state, entry)? => None,
                 None => {
                     let topic_count = topic_counts.entry(entry.topic).or_default();
-                    state.admit_series(series_max, topic_count, entry.first_id.cast_unsigned())
+                    state
+                        .admit_series(series_max, topic_count, entry.first_id.cast_unsigned())
+                        .inspect(|_| gateways.add(entry.topic))
                 }
             };
             if let Some(number) = number_to_update {
@@ -298,10 +306,10 @@ impl<'a> Tables<'a> {
                 changed.insert(number, entry);
             }
             if let Some((number, latest)) = *stored_series
-                && entry.arrival_id > latest.id
+                && entry.arrival.needs_row(latest.id)
             {
-                let id = arrivals.entry(number).or_insert(0);
-                *id = entry.arrival_id.max(*id);
+                let last = arrivals.entry(number).or_default();
+                *last = entry.arrival.max(*last);
             }
             numbers.push(stored_series.map(|(number, _)| number));
         }
@@ -534,12 +542,13 @@ impl<'a> Tables<'a> {
     }
 }
 
-fn topic_condition_sql(topics: &[&str]) -> String {
+pub(super) fn topic_literal(topic: &str) -> String {
     // Doubling the quotes is sufficient escaping, because a topic contains no NUL.
-    let literals: Vec<_> = topics
-        .iter()
-        .map(|topic| format!("'{}'", topic.replace('\'', "''")))
-        .collect();
+    format!("'{}'", topic.replace('\'', "''"))
+}
+
+fn topic_condition_sql(topics: &[&str]) -> String {
+    let literals: Vec<_> = topics.iter().map(|topic| topic_literal(topic)).collect();
     format!("AND topic IN ({})", literals.join(", "))
 }
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::stable::StablePages;
 use super::Series;
 use super::alerts::AlertPage;
+use super::arrivals::Arrival;
 use super::state::State;
 use super::summary::{Resolution, Summary};
 use super::tables::{
@@ -263,7 +264,8 @@ impl Series<'_> {
                 field,
                 latest: summary.last,
                 first_id: summary.min_id,
-                arrival_id: summary.max_id,
+                arrival: Arrival::from_id(summary.max_id),
+                gateway: None,
             });
             // The source has already applied the limit on the number of series.
             let numbers =

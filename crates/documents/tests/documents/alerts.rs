@@ -231,7 +231,11 @@ fn a_silence_needs_its_whole_length_of_coverage(store: &Store) {
             from: NOW + 60 * MINUTE,
             to: NOW + minutes * MINUTE,
         };
-        collection.series().review_alerts(coverage, 0).unwrap().1
+        collection
+            .series()
+            .review_alerts(coverage, 0, coverage.to)
+            .unwrap()
+            .1
     };
     collection.append(NOW, &[(1, NOW + 180 * MINUTE, 4), (2, NOW, 4)]);
     assert_eq!(review(&collection, 61), NOW + 70 * MINUTE);

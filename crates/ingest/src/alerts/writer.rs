@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use menzil_core::Shard;
+use menzil_core::{EntryState, QueueSlice};
 use menzil_documents::Error;
 use menzil_documents::series::State;
 use menzil_documents::series::alerts::{AlertState, Coverage, Definition};
 use menzil_documents::sink::Cursor;
+use menzil_model::Sequence;
 
 use super::downtime::INTERRUPTION_MS_MIN;
 use super::{AlertStatus, FeedPosition};
@@ -158,7 +159,10 @@ impl AlertWriter {
         };
         if self.next_review.is_none_or(|next| began >= next + delay) {
             coverage.to = coverage.to.min(oldest_waiting_arrival(target));
-            let (state, due) = target.series()?.review_alerts(coverage, self.silence_due)?;
+            let now = target.now_ms().cast_signed();
+            let (state, due) = target
+                .series()?
+                .review_alerts(coverage, self.silence_due, now)?;
             self.record(target, &state);
             self.silence_due = due;
             self.reviewed_id = cursor.last_id;
@@ -228,12 +232,11 @@ fn with_status<T>(target: &Target<'_>, change: impl FnOnce(&mut AlertStatus) -> 
 
 /// Returns the arrival time of the oldest message that is not yet stored, or `i64::MAX`.
 fn oldest_waiting_arrival(target: &Target<'_>) -> i64 {
-    let backlogs = target.shard.inspect(Shard::backlogs);
-    let backlog = backlogs
-        .iter()
-        .find(|backlog| backlog.id == target.backlog.id);
-    // A sequence is the arrival time in microseconds.
-    backlog
-        .and_then(|backlog| backlog.head)
-        .map_or(i64::MAX, |head| head.0.cast_signed() / 1000)
+    let slice = target
+        .shard
+        .inspect(|shard| shard.peek(target.backlog.id, EntryState::Ready, Sequence(1), 1));
+    let entries = slice.map(QueueSlice::open).unwrap_or_default();
+    entries
+        .first()
+        .map_or(i64::MAX, |entry| entry.receipt().received_at.cast_signed())
 }

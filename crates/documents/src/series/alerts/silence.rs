@@ -6,8 +6,13 @@ use super::run::{Run, Span};
 use super::state::AlertState;
 use crate::Error;
 use crate::series::Series;
+use crate::series::arrivals::{Arrival, ID_AHEAD_MS_MAX};
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
+use crate::sink::transaction::Record;
+
+/// An arrival that is further in the future was recorded with another clock.
+const CLOCK_TOLERANCE_MS: i64 = 10 * ID_AHEAD_MS_MAX;
 
 /// A time in which the broker accepted readings, all of which the series now include.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +28,12 @@ impl Series<'_> {
     /// If `coverage` has reached the time `due`, also starts the silences that lie within it.
     ///
     /// Returns the new state, and the earliest time at which another silence can be due.
-    pub fn review_alerts(self, coverage: Coverage, due: i64) -> Result<(AlertState, i64), Error> {
+    pub fn review_alerts(
+        self,
+        coverage: Coverage,
+        due: i64,
+        now: i64,
+    ) -> Result<(AlertState, i64), Error> {
         let mut next_due = due;
         let alerts = self.change_alerts(|tables, alerts, rows_max| {
             let revision = alerts.revision;
@@ -31,7 +41,8 @@ impl Series<'_> {
             let mut runs = tables.open_runs()?;
             end_runs(tables, alerts, &mut runs, coverage.to)?;
             if coverage.to >= due {
-                let (started, due) = start_silences(tables, alerts, &runs, coverage, rows_max)?;
+                let (started, due) =
+                    start_silences(tables, alerts, &runs, coverage, now, rows_max)?;
                 runs.extend(started);
                 next_due = due;
             }
@@ -54,29 +65,30 @@ fn end_runs(
     }
     let topics: BTreeSet<_> = runs.iter().map(|run| run.topic.as_str()).collect();
     let select = select_arrivals(tables)? + " WHERE topic";
-    let mut arrivals: HashMap<String, Vec<(String, i64)>> = HashMap::new();
+    let mut arrivals: HashMap<String, Vec<(String, Arrival)>> = HashMap::new();
     tables
         .db
         .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
             let fields = arrivals.entry(row.text(0)?.to_owned()).or_default();
-            fields.push((row.text(1)?.to_owned(), row.integer(2)?));
+            fields.push((row.text(1)?.to_owned(), arrival_from_row(row)?));
             Ok(())
         })?;
 
     for run in runs {
         let fields = arrivals.get(&run.topic).into_iter().flatten();
-        let last_id = fields
+        let last = fields
             .filter(|(field, _)| run.field.as_ref().is_none_or(|own| own == field))
-            .map(|(_, id)| *id)
+            .map(|(_, arrival)| *arrival)
             .max();
-        let Some(id) = last_id else {
+        let Some(last) = last else {
             run.withdraw(now, alerts);
             continue;
         };
         if !alerts.applies(run.definition, &run.topic) {
             run.withdraw(now, alerts);
-        } else if run.condition.silence_ms().is_some() && id > run.span.first.id {
-            run.end_with(arrival(id), alerts);
+        } else if run.condition.silence_ms().is_some() && last.id > run.span.first.id {
+            let time = last.time.max(run.span.first.time);
+            run.end_with(to_reading(Arrival { time, ..last }), alerts);
         }
     }
     Ok(())
@@ -88,6 +100,7 @@ fn start_silences(
     alerts: &mut AlertState,
     runs: &[Run],
     coverage: Coverage,
+    now: i64,
     rows_max: u64,
 ) -> Result<(Vec<Run>, i64), Error> {
     let firing: HashSet<_> = runs
@@ -103,13 +116,17 @@ fn start_silences(
         };
         // This covers the devices that are new or silent now.
         next_due = next_due.min(coverage.to + length);
-        for (topic, id) in last_arrivals(tables, |topic, field| {
+        for (topic, mut last) in last_arrivals(tables, |topic, field| {
             definition.selects_field(field) && definition.selects_topic(topic)
         })? {
             if firing.contains(&(number, topic.as_str())) {
                 continue;
             }
-            let span = Span::new(arrival(id));
+            if last.time > now + CLOCK_TOLERANCE_MS {
+                // The clock has been set back since, which takes a restart or a new leader.
+                last.time = coverage.from;
+            }
+            let span = Span::new(to_reading(last));
             let due = span.first.time.max(coverage.from) + length;
             if due > coverage.to || started.len() as u64 >= rows_max {
                 next_due = next_due.min(due);
@@ -123,18 +140,18 @@ fn start_silences(
     Ok((started, next_due))
 }
 
-/// Returns the id of each topic's last document that has a reading of a selected series.
+/// Returns the arrival of each topic's last document that has a reading of a selected series.
 fn last_arrivals(
     tables: &mut Tables<'_>,
     is_selected: impl Fn(&str, &str) -> bool,
-) -> Result<HashMap<String, i64>, Error> {
+) -> Result<HashMap<String, Arrival>, Error> {
     let select = select_arrivals(tables)?;
-    let mut arrivals: HashMap<String, i64> = HashMap::new();
+    let mut arrivals: HashMap<String, Arrival> = HashMap::new();
     tables.db.select(&select, None, &mut |row| {
         let topic = row.text(0)?;
         if is_selected(topic, row.text(1)?) {
-            let last_id = arrivals.entry(topic.to_owned()).or_default();
-            *last_id = row.integer(2)?.max(*last_id);
+            let last = arrivals.entry(topic.to_owned()).or_default();
+            *last = arrival_from_row(row)?.max(*last);
         }
         Ok(())
     })?;
@@ -143,17 +160,24 @@ fn last_arrivals(
 
 fn select_arrivals(tables: &mut Tables<'_>) -> Result<String, Error> {
     let id = tables.arrival_id_sql()?;
+    let time = tables.arrival_time_sql()?;
     Ok(format!(
-        "SELECT topic, field, {id} FROM {} AS own",
+        "SELECT topic, field, {id}, {time} FROM {} AS own",
         tables.series
     ))
 }
 
-/// The arrival of a document. Its id is that time in microseconds.
-fn arrival(id: i64) -> Reading {
+fn arrival_from_row(row: &dyn Record) -> Result<Arrival, Error> {
+    Ok(Arrival {
+        id: row.integer(2)?,
+        time: row.integer(3)?,
+    })
+}
+
+fn to_reading(Arrival { id, time }: Arrival) -> Reading {
     Reading {
         value: 0.0,
-        time: id / 1000,
+        time,
         id,
     }
 }

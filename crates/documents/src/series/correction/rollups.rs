@@ -10,6 +10,7 @@ use super::selection::Selector;
 use super::{Action, Bounds, Corrector, Key, Step, sql_list};
 use crate::Error;
 use crate::series::Resolution;
+use crate::series::arrivals::Arrival;
 use crate::series::summary::Summary;
 use crate::series::tables::{self, Entry, RollupRow, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST};
 use crate::sink::transaction::Record;
@@ -257,7 +258,8 @@ impl Corrector<'_, '_> {
             topic: &found.topic,
             field: &found.field,
             latest: found.rollup.summary.last,
-            arrival_id: found.rollup.summary.max_id,
+            arrival: Arrival::from_id(found.rollup.summary.max_id),
+            gateway: None,
             first_id: found.rollup.summary.min_id,
         });
         self.tables
