@@ -8,7 +8,7 @@
 //! Invariant: while series are on, retention deletes no document that they have yet to count. In a
 //! cluster, the series of a majority must have counted it.
 
-mod budget;
+pub(crate) mod budget;
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -93,6 +93,8 @@ impl SeriesWriter {
         {
             self.state = Some(target.series()?.configure(new)?);
             self.repeats = None;
+            // The new rules may leave out the readings that did not fit.
+            self.budget = DiskBudget::default();
             target.start_replication();
         }
         self.settings = settings;

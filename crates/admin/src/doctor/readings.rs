@@ -147,7 +147,9 @@ fn series_paused_finding(name: &str) -> Finding {
         quoted(name)
     );
     let fix = "Add disk space, or lower the rule's `quarter_hour_max_age_seconds`, \
-               `hour_max_age_seconds` and `day_max_age_seconds`, which deletes older rollups.";
+               `hour_max_age_seconds` and `day_max_age_seconds`, which deletes older rollups. If \
+               the waiting readings are unwanted, leave them out with the rule's `fields`, or \
+               delete their documents with `menzil documents delete-readings`.";
     Finding::new(Kind::SeriesPaused, name, text, fix.to_owned()).serious_if(true)
 }
 
@@ -160,7 +162,8 @@ fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let rules: Vec<_> = flaws.rules.iter().map(|rule| quoted(rule.name())).collect();
     let text = format!(
         "Collection {} (ingest rule {}) has recently left {} out of its series, {}. Their \
-         documents are stored. It can have {} series, and {} for one topic or device. A document \
+         documents are stored. It can have {} series, and {} for one topic or device. The devices \
+         of one topic can have 90 % of them together. A document \
          can have 1,000 fields, with names of 255 bytes and topics of 1,024.",
         quoted(name),
         rules.join(", "),

@@ -166,6 +166,26 @@ impl Connection<'_> {
         Ok(!is_running(runs.get(&copy.generation)))
     }
 
+    /// Empties an aligned copy, so that it is filled again. A copy cannot apply its own last
+    /// correction again, so adopting it has that effect.
+    pub(super) fn empty_copy(&mut self, leader: &Leader, copy: &CopyState) -> Result<(), Error> {
+        let followers = leader.followers.lock();
+        if !followers.is_aligned(self.peer, copy.generation) {
+            return Ok(());
+        }
+        let last = followers.own_corrections.get(&copy.generation).cloned();
+        drop(followers);
+        // A former leader must not delete the rows of its successor.
+        leader.sync()?;
+        let key = collection_key(&copy.name, copy.generation);
+        self.request_corrections(CorrectionRequest::Adopt(
+            key,
+            id_of(last.as_ref()),
+            last.map(Box::new),
+        ))
+        .map(drop)
+    }
+
     /// Sends one correction that the member lacks. Returns false if it has all.
     pub(super) fn send_correction(&mut self, leader: &Leader) -> Result<bool, Error> {
         let followers = leader.followers.lock();

@@ -37,6 +37,8 @@ pub(super) struct Followers {
     pub(super) fetching_members: BTreeSet<NodeId>,
     /// For each member with a link: the id up to which the series of each copy are counted.
     pub(super) counted_ids: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// For each member with a link: the size to which series may grow its file.
+    pub(super) file_bytes_max: BTreeMap<NodeId, u64>,
     /// For each member with a link: the last revision of each collection that it has completely.
     pub(super) sent_revisions: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// For each member with a link: the last corrections of its copies.

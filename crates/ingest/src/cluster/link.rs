@@ -7,7 +7,7 @@
 //! A collection's generation distinguishes it from deleted collections of the same name. Its
 //! revision is a counter that increases whenever the leader has a change to send.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
+use menzil_node::feature_level;
 use parking_lot::{MappedMutexGuard, MutexGuard, WaitTimeoutResult};
 
 use super::connection::Connection;
@@ -41,6 +42,8 @@ struct Link<'a> {
     remote_copies: Vec<CopyState>,
     /// The progress of sending the collections' time series to the member.
     series: Sender,
+    /// The member's copies whose last row has been compared with this node's.
+    compared: BTreeSet<Generation>,
 }
 
 impl Leader {
@@ -85,6 +88,7 @@ impl<'a> Link<'a> {
             connection: Connection::new(leader, peer),
             remote_copies: Vec::new(),
             series: Sender::default(),
+            compared: BTreeSet::new(),
         };
         let mut pause = RETRY_MIN;
         while link.is_needed() {
@@ -105,6 +109,7 @@ impl<'a> Link<'a> {
         let mut followers = leader.followers.lock();
         followers.copy_states.remove(&peer);
         followers.counted_ids.remove(&peer);
+        followers.file_bytes_max.remove(&peer);
         followers.corrections.remove(&peer);
         followers.sent_revisions.remove(&peer);
     }
@@ -271,6 +276,11 @@ impl<'a> Link<'a> {
         if !self.leader.is_aligned(self.peer, opened.generation) {
             return Ok(true);
         }
+        if let Some(remote) = &remote_before
+            && !self.compared.contains(&opened.generation)
+        {
+            self.compare_last_row(copies, &page.source, remote)?;
+        }
         let source = page.source.clone();
         let is_last = page.is_last;
         let mut remote_after = remote_before.clone();
@@ -300,6 +310,46 @@ impl<'a> Link<'a> {
             .insert(opened.generation, opened.revision);
         self.leader.changed.notify_all();
         Ok(false)
+    }
+
+    /// Empties the member's copy and fails if its last row differs from this node's. A former leader
+    /// can have split a message under other rules, and later rows would then not continue that copy.
+    fn compare_last_row(
+        &mut self,
+        copies: &Copies,
+        own: &CopyState,
+        remote: &CopyState,
+    ) -> Result<(), Error> {
+        let is_ahead = remote.cursor.last_id > own.cursor.last_id
+            && remote.cursor.sequence > own.cursor.sequence;
+        if is_ahead
+            || !self
+                .leader
+                .node
+                .has_feature_level(feature_level::RELEASE_0_4)
+        {
+            return Ok(());
+        }
+        // A member sends only the rows up to its cursor.
+        let before_last = CopyState {
+            position: remote.cursor.last_id.saturating_sub(1),
+            ..remote.clone()
+        };
+        if let Some(row) = self.connection.read_page(&before_last)?.rows.first()
+            && row.id == remote.cursor.last_id
+        {
+            let page = copies.read(&own.name, before_last.position)?;
+            let has_expired =
+                row.id < page.source.first_id || row.received_at < page.source.first_received_at;
+            if !has_expired && page.rows.first() != Some(row) {
+                self.connection.empty_copy(self.leader, remote)?;
+                return Err(Error::Unavailable(
+                    "its copy differs, and is sent again".to_owned(),
+                ));
+            }
+        }
+        self.compared.insert(own.generation);
+        Ok(())
     }
 
     /// Sends one request about a collection's series. Returns whether more are needed.

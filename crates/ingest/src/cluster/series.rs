@@ -48,6 +48,8 @@ pub(super) enum SeriesRequest {
     ReadAlerts(CollectionKey, AlertPosition),
     WriteAlerts(CollectionKey, AlertPage),
     Corrections(CorrectionRequest),
+    /// Asks to what size series may grow the member's file. It needs release 0.4.
+    FileBytesMax,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,6 +63,7 @@ pub(super) enum SeriesReply {
     /// A page of alerts, and the position of the next.
     Alerts(Option<(AlertPage, Option<AlertPosition>)>),
     Corrections(Vec<(CollectionKey, Run)>),
+    FileBytesMax(u64),
 }
 
 /// Sends series to one other member.
@@ -98,7 +101,9 @@ pub(super) fn handle_request(
     let database = copies.database(&name, generation);
     let series = Series::new(&database, &name);
     Ok(match request {
-        SeriesRequest::List | SeriesRequest::Corrections(_) => return Err(malformed()),
+        SeriesRequest::List | SeriesRequest::Corrections(_) | SeriesRequest::FileBytesMax => {
+            return Err(malformed());
+        }
         SeriesRequest::Follow(_, source) => {
             let (state, has_more) = series.catch_up_step(source)?;
             SeriesReply::State(state, has_more)
@@ -130,7 +135,7 @@ fn list_counted_ids(copies: &Copies) -> Result<SeriesReply, Error> {
 }
 
 impl Sender {
-    /// Asks a member how far its series are counted.
+    /// Asks a member how far its series are counted, and how much space it has for them.
     pub(super) fn request_progress(
         leader: &Leader,
         connection: &mut Connection<'_>,
@@ -149,6 +154,18 @@ impl Sender {
             .lock()
             .counted_ids
             .insert(connection.peer, counted_ids.collect());
+        if leader.node.has_feature_level(feature_level::RELEASE_0_4) {
+            let SeriesReply::FileBytesMax(bytes) =
+                connection.request_series(SeriesRequest::FileBytesMax)?
+            else {
+                return Err(malformed());
+            };
+            leader
+                .followers
+                .lock()
+                .file_bytes_max
+                .insert(connection.peer, bytes);
+        }
         Ok(())
     }
 
@@ -263,6 +280,24 @@ impl Followers {
 }
 
 impl Leader {
+    /// Returns the largest file for which enough members have space to form a majority with this
+    /// node, or `None` if too few have reported that.
+    pub(crate) fn majority_file_bytes_max(&self) -> Option<u64> {
+        let local_id = self.cluster().ok()?.local_id();
+        let members = self.members()?;
+        let sizes = self.followers.lock().file_bytes_max.clone();
+        let fits_majority = |bytes: &u64| {
+            members.has_quorum(|voter| voter == local_id || sizes.get(&voter) >= Some(bytes))
+        };
+        // A sole voter has no limit.
+        sizes
+            .values()
+            .copied()
+            .chain([u64::MAX])
+            .filter(fits_majority)
+            .max()
+    }
+
     /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
     /// The result is also recorded, because the leader approves a new set of Raft voters only once
     /// those voters have counted as far.

@@ -15,8 +15,9 @@ use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 use super::cluster_id;
 use super::corrections::CorrectionRequest;
 use super::message::{Address, Reply, Request};
-use super::series::SeriesRequest;
+use super::series::{SeriesReply, SeriesRequest};
 use crate::Ingest;
+use crate::series::budget;
 
 pub(super) const SERVICE: &str = "collections";
 
@@ -73,6 +74,10 @@ fn answer(
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
         Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
+        Request::Series(request) if matches!(*request, SeriesRequest::FileBytesMax) => {
+            let bytes = budget::file_bytes_max(ingest, &address.vhost);
+            Reply::Series(SeriesReply::FileBytesMax(bytes).into())
+        }
         Request::Series(request) => {
             Reply::Series(super::series::handle_request(&copies, &request)?.into())
         }

@@ -6,7 +6,10 @@
 //! altogether, because retention deletes only documents that have been counted.
 
 use menzil_documents::Error;
+use menzil_model::Name;
 
+use crate::Ingest;
+use crate::cluster::Leader;
 use crate::writer::Target;
 
 /// The most space that one update takes, at three resolutions and with the write-ahead log.
@@ -65,16 +68,34 @@ impl DiskBudget {
     }
 }
 
-/// Returns how many updates fit into the spare space. The disk of PostgreSQL is not known.
+/// Returns how many updates fit into the spare space of this node, and of a majority in a cluster.
 fn fitting_updates(target: &Target<'_>) -> usize {
-    let node = &target.ingest.node;
-    if target.ingest.store.is_sqlite()
+    let mut bytes = spare_bytes(target.ingest);
+    if let Some(bytes_max) = target.leader.and_then(Leader::majority_file_bytes_max) {
+        // The members' files will grow to the size of this one, however far behind they are.
+        bytes = bytes.min(bytes_max.saturating_sub(file_bytes(target.ingest, &target.shard.name)));
+    }
+    usize::try_from(bytes / UPDATE_BYTES).unwrap_or(usize::MAX)
+}
+
+/// Returns the size at which a virtual host's file uses up this node's spare space.
+pub(crate) fn file_bytes_max(ingest: &Ingest, vhost: &Name) -> u64 {
+    spare_bytes(ingest).saturating_add(file_bytes(ingest, vhost))
+}
+
+fn file_bytes(ingest: &Ingest, vhost: &Name) -> u64 {
+    ingest.file(vhost).map_or(0, |file| file.disk_bytes())
+}
+
+/// The disk of PostgreSQL is not known, and counts as unlimited.
+fn spare_bytes(ingest: &Ingest) -> u64 {
+    let node = &ingest.node;
+    if ingest.store.is_sqlite()
         && let Some(free_bytes) = node.journal.free_bytes()
     {
-        let spare_bytes = free_bytes
+        return free_bytes
             .saturating_sub(node.alarms.usage().disk_free_limit)
             .saturating_sub(node.settings.segment_bytes.0 + MARGIN_BYTES);
-        return usize::try_from(spare_bytes / UPDATE_BYTES).unwrap_or(usize::MAX);
     }
-    usize::MAX
+    u64::MAX
 }

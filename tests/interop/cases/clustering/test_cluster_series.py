@@ -4,12 +4,14 @@ import contextlib
 import json
 import os
 import random
+import sqlite3
 import threading
 
 from cluster import Cluster
+from management import message
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.polling import until
-from support.replicated_documents import ask, ready, send, wait_for_equal_copies
+from support.replicated_documents import agreed_contents, ask, contents, ready, send, wait_for_equal_copies
 from support.series import AT, RULE, check, check_with_duckdb, documents, fleet
 
 SEED = int(os.environ.get("SERIES_SEED", "1"))
@@ -100,3 +102,33 @@ def test_a_new_member_gets_the_rollups_and_its_backup_restores_them(tmp_path):
         restored.run("restore", tmp_path / "backup", "--data-dir", restored.data)
         restored.init()
         check(ready(cluster), docs, ["15m", "1h", "1d"])
+
+
+def test_a_copy_that_was_split_under_other_rules_is_replaced():
+    rule = {"collection": "readings", "exchange": "amq.topic", "series": True, "split": True}
+
+    def publish(payload):
+        ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(payload)))
+
+    with Cluster(3) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
+        publish({"c": 0})
+        ready(cluster)
+        before = agreed_contents(cluster)
+        first = cluster.leader()
+        others = [node for node in cluster if node is not first]
+        with contextlib.ExitStack() as locks:
+            for node in others:
+                db = sqlite3.connect(f"{node.data}/collections/menzil.sqlite", timeout=60)
+                locks.enter_context(contextlib.closing(db)).execute("begin immediate")
+            publish({"r": [{"c": 1}, {"c": 2}, {"c": 3}]})
+            until(lambda: contents(first) != before or cluster.leader() is not first)
+            ask(cluster, "PUT", "ingest-rules/%2F/readings", rule | {"split_path": "r"})
+            for node in cluster:
+                node.kill()
+        for node in others:
+            node.start()
+        ready(cluster)
+        first.start()
+        agreed_contents(cluster)
+        wait_for_equal_copies(cluster)

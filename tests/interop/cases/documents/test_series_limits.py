@@ -2,12 +2,18 @@
 
 import contextlib
 import datetime
+import json
+import pathlib
 import shutil
 
+import install
+from cluster import Cluster
+from management import message
 from mqtt_node import Node, node  # noqa: F401
 from support.collection_files import checkpoint, restore
 from support.doctor_repairs import clears
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
+from support.replicated_documents import ask
 from support.series import AT, DAY, HOUR, START, check_arrivals, documents, send
 from test_backup import following
 from test_full_disk import small_disk  # noqa: F401
@@ -39,6 +45,47 @@ def test_counting_pauses_above_the_disk_limit(small_disk, until):
         until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
         until(lambda: own.api().request("GET", AT, field="f1").status == 200, limit=60)
         assert [one["count"] for one in own.api().get(AT, field="f1", step="1d")][-5:] == [1] * 5
+
+
+def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
+    with Cluster(1, ["disk_free_limit=9 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]) as cluster:
+        small = cluster.new_node()
+        small.data = small_disk / "data"
+        small.join(cluster[0].token())
+        cluster.wait_until_replicated()
+        rule = {"collection": "readings", "exchange": "amq.topic", "time_field": "ts", "split_path": "r",
+                "series": True}
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
+        batch = {"r": [{"ts": START - days * DAY} for days in range(500)]} | {f"f{n}": 0.5 for n in range(100)}
+        ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
+        until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", rule | {"fields": [{"name": "f1"}]})
+        assert len(ask(cluster, "GET", f"{AT}?field=f1&step=1d")) == 500
+
+
+def test_the_devices_of_one_topic_leave_series_for_others(node, sink):
+    own = start(node, sink, series_max=400, device_field="id")
+    for ids in range(380), range(380, 420):
+        send(own, one_each(*({"ts": START, "id": n, "temp": 1} for n in ids)))
+        assert len(counts(own, "1d")) == 360
+    send(own, one_each({"ts": START, "id": "new", "temp": 2}, topic="site/a/y"))
+    assert ("site/a/y/new", 1) in counts(own, "1d")
+
+
+def test_silence_is_noticed_after_the_clock_was_ahead(node, sink, monkeypatch, until):
+    install.debian(("faketime", "faketime"))
+    with monkeypatch.context() as patch:
+        patch.setenv("LD_PRELOAD", str(next(pathlib.Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))))
+        patch.setenv("FAKETIME", "+1d")
+        patch.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        own = start(node, sink)
+    send(own, one_each({"temp": 1}, topic="site/a/before"))
+    own.crash()
+    send(own, one_each({"temp": 1}, topic="site/a/later"))
+    arrivals = [one["received_at"] for one in own.api().get(f"{AT}/latest", field="temp")]
+    assert arrivals == [one["_received_at"] for one in documents(own.api())]
+    set_rule(own, alerts=[{"name": "dead", "silent_seconds": 1}])
+    until(lambda: len(own.api().get(f"{AT}/excursions")["excursions"]) == 2, limit=60)
 
 
 def test_one_device_gets_only_its_share(node, sink, until):
