@@ -187,7 +187,7 @@ impl SeriesWriter {
         let updates_max = DiskBudget::for_append(target, rows.len());
         let series = target.series()?.with_updates_max(updates_max);
         if settings.drops_repeats && self.repeats.is_none() {
-            self.repeats = Some(Repeats::load(series, settings)?);
+            self.repeats = Some(Repeats::load(series, settings, &[])?);
         }
         let rows = match &mut self.repeats {
             Some(repeats) => repeats.mark(rows),

@@ -20,6 +20,7 @@ pub use self::selection::{Preview, Selection};
 use super::tables::Tables;
 use super::{Progress, Resolution, Series, Settings, State};
 use crate::Error;
+use crate::document::Row;
 use crate::sink::names::CORRECTIONS;
 use crate::sink::pool::READ_TIMEOUT;
 use crate::sink::transaction::Column;
@@ -147,6 +148,26 @@ impl Correction {
         Ok(())
     }
 
+    /// The id up to which readings are only in rollups, because their documents have expired.
+    pub fn expired_counted_id(&self) -> u64 {
+        let counted_id = self.position.counted_id().unwrap_or(0);
+        counted_id.min(self.position.deleted_id)
+    }
+
+    /// Removes the rows that the collection no longer had after this correction.
+    pub(super) fn remove_deleted(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
+        rows.retain(|row| row.id > self.position.deleted_id);
+        if let Action::DeleteDocuments(selection) = &self.action {
+            let selector = selection.parse()?;
+            let state = self.position.series.clone().unwrap_or_default();
+            rows.retain(|row| {
+                !(selection.first_id..=selection.last_id).contains(&row.id)
+                    || !selector.has_document(row, &state, None).unwrap_or(false)
+            });
+        }
+        Ok(())
+    }
+
     /// Whether a copy at `progress` can apply the correction. It may have older documents too.
     pub fn applies_at(&self, progress: &Progress) -> bool {
         progress.last_id == self.position.last_id
@@ -196,6 +217,11 @@ impl Run {
             step: Step::Finished,
             ..self.clone()
         }
+    }
+
+    /// Whether both are at the same step of the same correction.
+    pub fn is_at_step_of(&self, other: &Self) -> bool {
+        self.correction.id == other.correction.id && self.step == other.step
     }
 
     /// Whether steps remain.

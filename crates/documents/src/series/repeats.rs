@@ -10,6 +10,7 @@ use std::num::NonZeroU64;
 
 use serde::Deserialize;
 
+use super::correction::Correction;
 use super::tables::Tables;
 use super::{Series, Settings, State, readings};
 use crate::Error;
@@ -36,8 +37,13 @@ pub struct Repeats {
 }
 
 impl Repeats {
-    /// Reads the collection's recent documents.
-    pub fn load(series: Series<'_>, settings: &Settings) -> Result<Self, Error> {
+    /// Reads the collection's recent documents, without those that the `pending` corrections of a
+    /// restore will delete.
+    pub fn load(
+        series: Series<'_>,
+        settings: &Settings,
+        pending: &[&Correction],
+    ) -> Result<Self, Error> {
         let mut state = State::default();
         state.configure(settings);
         // Unlike a read, this transaction does not compete with queries for a connection.
@@ -51,7 +57,10 @@ impl Repeats {
             };
             let (mut after, last) = recent_ids(tables)?;
             while after < last {
-                let (rows, reached_id) = tables.read_documents(after, last, rows_max, None)?;
+                let (mut rows, reached_id) = tables.read_documents(after, last, rows_max, None)?;
+                for correction in pending {
+                    correction.remove_deleted(&mut rows)?;
+                }
                 for row in &rows {
                     repeats.add(row);
                 }

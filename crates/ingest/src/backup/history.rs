@@ -8,7 +8,7 @@ use menzil_base::config::IngestRule;
 use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_documents::series::Series;
-use menzil_documents::series::correction::{CorrectionId, Run};
+use menzil_documents::series::correction::{Correction, CorrectionId, Run};
 
 use super::backlogs::Backlog;
 use super::saved::Saved;
@@ -204,6 +204,17 @@ impl<'a> History<'a> {
             self.waiting_documents += 1;
             self.waiting_bytes += row.doc.len() as u64;
         }
+    }
+
+    /// Returns the corrections that the journal records before the restore point, in their order.
+    pub(super) fn corrections(&self) -> Vec<&'a Correction> {
+        let records = self.writer.records.iter();
+        let mut corrections: Vec<_> = records
+            .filter(|record| record.precedes_restore_point && !record.follows_loss)
+            .filter_map(|record| record.applied.correction.as_ref())
+            .collect();
+        corrections.dedup_by_key(|correction| correction.id);
+        corrections
     }
 
     /// Whether the snapshot includes a correction that ended after the restore point.

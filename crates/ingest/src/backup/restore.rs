@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
+use menzil_documents::series::correction::Correction;
 use menzil_documents::series::{Repeats, Rewind, Series, Settings};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
@@ -331,6 +332,8 @@ impl<'a> CollectionWriter<'a> {
         let mut last_id = snapshot.map_or(0, |snapshot| snapshot.last_id);
         let mut is_damaged = false;
         let mut first_waiting = None;
+        let mut later_corrections = history.corrections().into_iter().peekable();
+        let mut corrections = Vec::new();
         staging.read(backlog, stored_sequence, &mut |staged| {
             if first_waiting.is_some() {
                 return Ok(());
@@ -353,7 +356,13 @@ impl<'a> CollectionWriter<'a> {
             let mut rows = Vec::new();
             let mut ignored_warnings = Vec::new();
             rules.append_rows(first_id, entry, &mut rows, &mut ignored_warnings);
-            let rows = self.mark_repeats(rules, rows)?;
+            while let Some(correction) =
+                later_corrections.next_if(|next| next.position.last_id() < first_id)
+            {
+                corrections.push(correction);
+                self.repeats = None;
+            }
+            let rows = self.mark_repeats(rules, rows, &corrections)?;
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| {
                 history.add_document(staged.sequence, &row);
@@ -367,8 +376,14 @@ impl<'a> CollectionWriter<'a> {
         })
     }
 
-    /// Marks the repeated readings among the rows of a message, as the server did.
-    fn mark_repeats(&mut self, rules: &Rules, rows: Vec<Row>) -> Result<Vec<Row>, Error> {
+    /// Marks the repeated readings among the rows of a message, as the server did after applying
+    /// `corrections`.
+    fn mark_repeats(
+        &mut self,
+        rules: &Rules,
+        rows: Vec<Row>,
+        corrections: &[&Correction],
+    ) -> Result<Vec<Row>, Error> {
         let previous = self.repeats.take();
         let Some(Some(settings)) = rules.drops_repeats().then(|| rules.series_settings()) else {
             return Ok(rows);
@@ -377,7 +392,8 @@ impl<'a> CollectionWriter<'a> {
             Some((previous_settings, repeats)) if previous_settings == settings => repeats,
             Some(_) | None => {
                 self.commit(self.cursor)?;
-                Repeats::load(Series::new(self.sink.database()?, &self.name), &settings)?
+                let series = Series::new(self.sink.database()?, &self.name);
+                Repeats::load(series, &settings, corrections)?
             }
         };
         let rows = repeats.mark(&rows).into_owned();
