@@ -44,6 +44,9 @@ pub(super) enum Frame {
     End {
         is_sqlite: bool,
         snapshots: usize,
+        /// The number of further snapshots, which a later one of the same collection replaces.
+        #[serde(default)]
+        replaced: usize,
         /// The server's files that are missing or damaged, so that the backup may lack documents.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         damage: Vec<String>,

@@ -17,15 +17,21 @@ use crate::sqlite_directory;
 /// reading continues at the next of the offsets in `starts` at which a frame begins.
 pub fn salvage(backup: &Path, starts: &BTreeSet<u64>) -> io::Result<Vec<String>> {
     let path = sqlite_directory(backup).join(DOCUMENTS);
-    let mut snapshots = 0;
+    let mut frames = 0;
+    let mut keys = BTreeSet::new();
     let mut end = None;
     read_frames(&path, starts, &mut |frame| {
-        snapshots += usize::from(matches!(frame, Some(Frame::Snapshot(_))));
-        if matches!(frame, Some(Frame::End { snapshots: all, .. }) if all == snapshots) {
+        if let Some(Frame::Snapshot(snapshot)) = &frame {
+            frames += 1;
+            keys.insert(snapshot.key.clone());
+        }
+        if matches!(frame, Some(Frame::End { snapshots, replaced, .. }) if snapshots.saturating_add(replaced) == frames)
+        {
             end = frame;
         }
         Ok(())
     })?;
+    let snapshots = keys.len();
 
     let temporary = path.with_extension("tmp");
     let mut output = Output {
@@ -47,6 +53,7 @@ pub fn salvage(backup: &Path, starts: &BTreeSet<u64>) -> io::Result<Vec<String>>
     let end = end.unwrap_or(Frame::End {
         is_sqlite: true,
         snapshots,
+        replaced: frames - snapshots,
         damage: Vec::new(),
     });
     output.file.write_all(&end.encode()?)?;

@@ -80,6 +80,7 @@ impl Saved {
                     is_sqlite,
                     snapshots,
                     damage,
+                    ..
                 } if snapshots == snapshots_by_key.len() && row_count == 0 => {
                     return Ok(Self {
                         is_sqlite,

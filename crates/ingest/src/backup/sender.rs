@@ -36,6 +36,9 @@ const LIST_TIMEOUT: Duration = Duration::from_millis(100);
 /// The value of [`Snapshot::ended`] if the table became unreadable before it was copied completely.
 const NEVER_ENDED: u64 = u64::MAX;
 
+/// How often a collection is copied, if a correction changes it each time.
+const ATTEMPTS_MAX: usize = 5;
+
 /// Sends one frame to the client.
 type SendFrame<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
 
@@ -57,6 +60,14 @@ pub struct Sender<'a> {
 struct Vhost {
     id: ShardId,
     name: Name,
+}
+
+/// The result of one attempt to copy a collection.
+#[derive(Default)]
+struct Attempt {
+    is_sent: bool,
+    /// Whether a correction has changed or emptied this node's copy meanwhile.
+    is_outdated: bool,
 }
 
 /// The rows of one snapshot that have been sent.
@@ -118,6 +129,7 @@ impl<'a> Sender<'a> {
         sender.send_rules(send)?;
 
         let mut snapshots = 0;
+        let mut replaced = 0;
         let mut damage = Vec::new();
         for vhost in sender.vhosts() {
             let collections = sender.collections(&vhost)?;
@@ -127,8 +139,9 @@ impl<'a> Sender<'a> {
             let corrections = LazyCell::new(|| ask_leader(ingest, &vhost.name).unwrap_or_default());
             for collection in &collections {
                 let correction = corrections.get(collection.as_str()).copied();
-                let is_sent = sender.send_snapshot(&vhost, collection, correction, send)?;
-                if is_sent {
+                let sent = sender.send_collection(&vhost, collection, correction, send)?;
+                if sent > 0 {
+                    replaced += sent - 1;
                     snapshots += 1;
                 }
             }
@@ -139,6 +152,7 @@ impl<'a> Sender<'a> {
         let end = Frame::End {
             is_sqlite: ingest.store.is_sqlite(),
             snapshots,
+            replaced,
             damage,
         };
         send(end.encode()?)?;
@@ -379,16 +393,19 @@ impl<'a> Sender<'a> {
         name: &CollectionName,
         wanted: Option<CorrectionId>,
     ) -> io::Result<Option<Run>> {
-        let deadline = Instant::now() + TIMEOUT;
+        let mut deadline = Instant::now() + TIMEOUT;
+        let mut seen = None;
         loop {
             match self.read_correction(vhost, name)? {
                 None if wanted.is_none() => return Ok(None),
                 Some(run) if Some(run.correction.id) >= wanted && !run.is_running() => {
-                    let has_rows = self.ingest.node.cluster.is_none()
-                        || stored_sequence(self.ingest, &vhost.name, name)? > 0;
-                    if has_rows {
+                    if !self.is_emptied(vhost, name)? {
                         return Ok(Some(run));
                     }
+                }
+                Some(run) if seen.as_ref().is_none_or(|seen| !run.is_at_step_of(seen)) => {
+                    deadline = Instant::now() + TIMEOUT;
+                    seen = Some(run);
                 }
                 Some(_) | None => {}
             }
@@ -399,27 +416,54 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Sends the rows and series of a collection. Returns false, and sends nothing, if it has no
-    /// table.
+    /// Sends snapshots of a collection until no correction outdates one. Returns their number.
+    fn send_collection(
+        &self,
+        vhost: &Vhost,
+        name: &CollectionName,
+        mut leaders_correction: Option<CorrectionId>,
+        send: &SendFrame<'_>,
+    ) -> io::Result<usize> {
+        let mut sent = 0;
+        for _ in 0..ATTEMPTS_MAX {
+            let attempt = self.send_snapshot(vhost, name, leaders_correction.take(), send)?;
+            sent += usize::from(attempt.is_sent);
+            if !attempt.is_outdated || !self.collections(vhost)?.contains(name) {
+                return Ok(sent);
+            }
+        }
+        Err(being_corrected(name))
+    }
+
+    /// Whether this member's copy was emptied after [`Self::collections`] had listed it.
+    fn is_emptied(&self, vhost: &Vhost, name: &CollectionName) -> io::Result<bool> {
+        Ok(self.ingest.node.cluster.is_some()
+            && stored_sequence(self.ingest, &vhost.name, name)? == 0)
+    }
+
+    /// Sends the rows and series of a collection, or nothing if it has no table.
     fn send_snapshot(
         &self,
         vhost: &Vhost,
         name: &CollectionName,
         leaders_correction: Option<CorrectionId>,
         send: &SendFrame<'_>,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Attempt> {
         let Ingest { node, store, .. } = self.ingest;
         let key = Key::new(vhost.id, &vhost.name, name);
         let read_page =
             |after| self.default_if_damaged(vhost, store.export(&key.vhost, name, after));
         let began = node.journal.appended(vhost.id);
         if self.ingest.is_being_deleted(&vhost.name) {
-            return Ok(false);
+            return Ok(Attempt::default());
         }
         let correction = self.finished_correction(vhost, name, leaders_correction)?;
         let mut next = read_page(0)?;
         let Some((cursor, _)) = next else {
-            return Ok(false);
+            return Ok(Attempt {
+                is_sent: false,
+                is_outdated: node.cluster.is_some(),
+            });
         };
 
         let rules_in_use = self.ingest.rules_in_use(&vhost.name, name);
@@ -449,12 +493,21 @@ impl<'a> Sender<'a> {
 
         // The series are read last, so that they include the values of any rows that retention
         // deleted before they could be sent.
-        let is_complete = has_all_rows && self.send_series(vhost, name, &rules, send)?;
+        let has_series = if has_all_rows {
+            self.send_series(vhost, name, &rules, send)
+        } else {
+            Ok(false)
+        };
+        let is_emptied = self.is_emptied(vhost, name)?;
         let id = |run: Option<&Run>| run.map(|run| run.correction.id);
         let last = self.read_correction(vhost, name)?;
-        if (is_complete || last.is_some()) && id(last.as_ref()) != id(correction.as_ref()) {
-            return Err(being_corrected(name));
-        }
+        // A damaged file on a single node also reports no correction.
+        let is_readable =
+            last.is_some() || node.cluster.is_some() || matches!(has_series, Ok(true));
+        let is_outdated =
+            is_emptied || (is_readable && id(last.as_ref()) != id(correction.as_ref()));
+        // Reading the series can fail during a correction.
+        let is_complete = !is_outdated && has_series?;
         // `began` and `ended` are journal indexes, by which a restore checks that the collection
         // existed for the whole snapshot.
         let ended = if is_complete {
@@ -478,7 +531,10 @@ impl<'a> Sender<'a> {
             correction: correction.map(Box::new),
         };
         send(Frame::Snapshot(snapshot).encode()?)?;
-        Ok(true)
+        Ok(Attempt {
+            is_sent: true,
+            is_outdated,
+        })
     }
 }
 
