@@ -15,12 +15,14 @@ use menzil_core::{BacklogView, Shard};
 use menzil_documents::Error;
 use menzil_documents::series::Series;
 use menzil_documents::series::correction::{Action, Correction, CorrectionId, Run};
+use menzil_documents::sink::Cursor;
 use menzil_model::CollectionName;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::Ingest;
 use crate::feeder::Feeder;
-use crate::writer::Target;
+use crate::series::budget::has_room_for_rebuild;
+use crate::writer::{Target, Writer};
 
 /// How long a correction runs before other collections get a turn.
 const TURN_TIME_MAX: Duration = Duration::from_millis(100);
@@ -78,10 +80,12 @@ impl Corrector {
     }
 
     /// Returns whether a majority has applied the last correction, after a short wait.
-    pub(crate) fn confirm(&mut self, target: &Target<'_>) -> bool {
+    pub(crate) fn confirm(&mut self, target: &Target<'_>, cursor: Cursor, counted_id: u64) -> bool {
+        // A later document proves that an earlier leader has confirmed the correction.
         if !self.is_confirmed()
             && let (Some(leader), Some(correction)) = (target.leader, self.last())
-            && !leader.wait_until_corrected(target.backlog, correction)
+            && cursor.last_id <= correction.position.last_id()
+            && !leader.wait_until_corrected(target.backlog, correction, counted_id)
         {
             return false;
         }
@@ -111,14 +115,7 @@ impl Ingest {
         // Holding this lock keeps the collection at its position.
         let mut writers = feeder.writers.lock();
         let writer = writers.get_mut(&backlog.id).ok_or_else(not_open)?;
-        if !writer.corrector.is_open {
-            return Err(not_open());
-        }
-        if !writer.is_correction_durable(self) {
-            return Err(Error::Unavailable(format!(
-                "another correction of collection {name} is running: try again later"
-            )));
-        }
+        self.check_writer(writer, name, &action)?;
 
         let previous = writer.corrector.id();
         let leadership = shard.commit_progress.leadership();
@@ -132,6 +129,18 @@ impl Ingest {
             action,
         };
         correction.check()?;
+        // Series that are already behind lose nothing, and new rules may make them smaller.
+        let is_counted = correction.position.counted_id() >= Some(correction.position.last_id());
+        if matches!(correction.action, Action::Rebuild(_))
+            && is_counted
+            && !has_room_for_rebuild(self, feeder.leader.as_deref(), &shard.name)
+        {
+            return Err(Error::Unavailable(
+                "the disk is nearly full, so a rebuild would pause the series and their alerts: \
+                 add disk space, or delete readings or series first"
+                    .to_owned(),
+            ));
+        }
         if let Some(leader) = &feeder.leader {
             leader.wait_for_position(&backlog, &correction.position)?;
         }
@@ -143,6 +152,42 @@ impl Ingest {
         series.store_correction(&Run::new(correction))?;
         feeder.wake();
         Ok(id)
+    }
+
+    /// Fails if another correction prevents this action now. Blocks the thread.
+    #[doc(hidden)]
+    pub fn check_correction(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+        action: &Action,
+    ) -> Result<(), Error> {
+        let (feeder, backlog) = self.feeder_and_backlog(shard, name)?;
+        let writers = feeder.writers.lock();
+        self.check_writer(writers.get(&backlog.id).ok_or_else(not_open)?, name, action)
+    }
+
+    fn check_writer(
+        &self,
+        writer: &Writer,
+        name: &CollectionName,
+        action: &Action,
+    ) -> Result<(), Error> {
+        if !writer.corrector.is_open {
+            return Err(not_open());
+        }
+        // The rest of a rebuild would bring deleted series back.
+        let awaits_rebuild = matches!(action, Action::DeleteSeries(_))
+            && writer
+                .corrector
+                .last()
+                .is_some_and(|last| writer.is_counting(last.position.last_id()));
+        if awaits_rebuild || !writer.is_correction_durable(self) {
+            return Err(Error::Unavailable(format!(
+                "another correction of collection {name} is running: try again later"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns a collection's last correction, if it has had one. Blocks the thread.

@@ -86,7 +86,10 @@ impl Writer {
             self.cursor = self.corrector.is_running().then_some(cursor);
             return Ok(true);
         }
-        if !self.corrector.confirm(target) {
+        if !self
+            .corrector
+            .confirm(target, cursor, self.series.counted_id())
+        {
             self.cursor = Some(cursor);
             return Ok(true);
         }
@@ -168,6 +171,14 @@ impl Writer {
     pub(crate) fn is_correction_durable(&self, ingest: &Ingest) -> bool {
         let is_recorded = self.recorder.correction_id == self.corrector.id();
         self.corrector.is_confirmed() && (is_recorded || !ingest.records_applied_rules())
+    }
+
+    /// Whether the series are counting the documents up to an id, and are not paused.
+    pub(crate) fn is_counting(&self, last_id: u64) -> bool {
+        self.series.can_backfill(Cursor {
+            sequence: 0,
+            last_id,
+        })
     }
 
     /// Returns the id of the last document that the series have counted, or 0.

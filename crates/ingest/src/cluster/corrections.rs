@@ -50,6 +50,13 @@ pub(super) enum CorrectionRequest {
     Continue(CollectionKey),
 }
 
+/// A copy from which a new leader can continue.
+struct Candidate<'a> {
+    copy: &'a CopyState,
+    run: Option<&'a Run>,
+    counted_id: Option<u64>,
+}
+
 /// Executes a leader's request, and replies with the corrections of the copies that it concerns.
 pub(super) fn handle_request(
     copies: &Copies,
@@ -243,12 +250,11 @@ impl Followers {
         self.corrections.get(&node)?.get(&generation)
     }
 
-    /// Returns the last id of a member's copy, if it is aligned with this node's.
-    fn aligned_last_id(&self, node: NodeId, generation: Generation) -> Option<u64> {
+    /// Returns a member's copy, if it is aligned with this node's.
+    fn aligned_copy(&self, node: NodeId, generation: Generation) -> Option<&CopyState> {
         let copies = self.copy_states.get(&node)?.as_ref().ok()?;
         let copy = copies.iter().find(|copy| copy.generation == generation)?;
-        self.is_aligned(node, generation)
-            .then_some(copy.cursor.last_id)
+        self.is_aligned(node, generation).then_some(copy)
     }
 }
 
@@ -287,7 +293,9 @@ impl Leader {
                 .and_then(|sent| sent.get(&generation));
             let opened = followers.open_collections.get(&backlog.collection);
             opened.is_some_and(|opened| sent == Some(&opened.revision))
-                && followers.aligned_last_id(node, generation) == Some(position.last_id())
+                && followers
+                    .aligned_copy(node, generation)
+                    .is_some_and(|copy| copy.cursor.last_id == position.last_id())
                 && followers.counted_id(node, generation) == position.counted_id()
         };
         // An absent member can have rows of an earlier leader's entries. While this node lacks
@@ -311,15 +319,25 @@ impl Leader {
     }
 
     /// Returns whether a majority has the result of this node's correction, after a short wait.
+    /// Their copies are then preferred by [`choose_correction`]. This node has counted up to
+    /// `counted_id`.
     pub(crate) fn wait_until_corrected(
         &self,
         backlog: &BacklogView,
         correction: &Correction,
+        counted_id: u64,
     ) -> bool {
+        let expired_id = correction.expired_counted_id().min(counted_id);
         let generation = self.generation(backlog.id);
         !self.has_copies()
             || self.wait_for_voters(CONFIRM_TIMEOUT, &|followers, node| {
-                followers.aligned_last_id(node, generation) >= Some(correction.position.last_id())
+                followers
+                    .aligned_copy(node, generation)
+                    .is_some_and(|copy| {
+                        copy.cursor.last_id >= correction.position.last_id()
+                            && term_of(copy) >= self.leadership.term
+                            && followers.counted_id(node, generation).unwrap_or(0) >= expired_id
+                    })
             })
     }
 
@@ -335,17 +353,29 @@ impl Leader {
         let name = &local.name;
         let generation = local.generation;
         let mut own = read(copies, name, generation)?;
+        let state = Series::new(&copies.database(name, generation), name).state()?;
         let followers = self.followers.lock();
         let is_open = followers
             .open_collections
             .get(name)
             .is_some_and(|opened| opened.generation == generation);
-        let best = others
+        let mut candidates: Vec<_> = others
             .iter()
-            .map(|(node, copy)| (copy.rank(), followers.correction(*node, generation)))
-            .chain([(local.rank(), own.as_ref())])
-            .max_by_key(|(rank, run)| (*rank, id_of(*run), !is_running(*run)));
-        let wanted = best.and_then(|(_, run)| run.cloned());
+            .map(|(node, copy)| Candidate {
+                copy,
+                run: followers.correction(*node, generation),
+                counted_id: followers
+                    .counted_ids
+                    .get(node)
+                    .and_then(|ids| ids.get(&generation).copied()),
+            })
+            .collect();
+        candidates.push(Candidate {
+            copy: local,
+            run: own.as_ref(),
+            counted_id: state.map(|state| state.counted_id),
+        });
+        let wanted = choose_correction(&candidates).cloned();
         drop(followers);
 
         // Once the collection is open, the links align the other copies with this one.
@@ -403,6 +433,40 @@ impl Leader {
     }
 }
 
+/// Returns the correction of the copy with the most rows. In a tie, a copy must have the rollups of
+/// expired documents, which an emptied copy receives after its rows. Then the later term wins, so
+/// that a correction stays undone once a leader has continued without it.
+fn choose_correction<'a>(candidates: &[Candidate<'a>]) -> Option<&'a Run> {
+    let expired_id = candidates
+        .iter()
+        .filter_map(|candidate| candidate.run)
+        .max_by_key(|run| run.correction.id)?
+        .correction
+        .expired_counted_id();
+    let best = candidates.iter().max_by_key(|candidate| {
+        let Candidate {
+            copy,
+            run,
+            counted_id,
+        } = **candidate;
+        let has_rollups = counted_id.unwrap_or(0) >= expired_id;
+        (
+            copy.rank(),
+            has_rollups,
+            term_of(copy),
+            id_of(run),
+            !is_running(run),
+        )
+    });
+    best?.run
+}
+
+/// The term of the last leader with which a copy was aligned. Each leader puts its term into the
+/// version of the indexes, which only aligned copies receive.
+fn term_of(copy: &CopyState) -> u64 {
+    copy.index_version >> 32
+}
+
 fn read(
     copies: &Copies,
     name: &CollectionName,
@@ -427,4 +491,70 @@ fn id_of(run: Option<&Run>) -> CorrectionId {
 
 pub(super) fn is_running(run: Option<&Run>) -> bool {
     run.is_some_and(Run::is_running)
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_documents::series::State;
+    use menzil_documents::series::correction::{Action, Selection};
+    use menzil_documents::sink::Cursor;
+    use serde_json::json;
+
+    use super::*;
+
+    fn copy(term: u64) -> CopyState {
+        CopyState {
+            name: "readings".parse().unwrap(),
+            generation: Generation::default(),
+            cursor: Cursor {
+                sequence: 100,
+                last_id: 100,
+            },
+            position: 100,
+            first_id: 51,
+            first_received_at: 0,
+            indexes: Vec::new(),
+            index_version: term << 32,
+        }
+    }
+
+    /// Whether a corrected copy of term 2 is preferred to a complete one without the correction.
+    fn is_chosen(counted_id: Option<u64>, other_term: u64) -> bool {
+        let mut state = State::default();
+        state.counted_id = 100;
+        let position =
+            json!({"last_id": 100, "deleted_id": 50, "received_at_min": 0, "series": state});
+        let run = Run::new(Correction {
+            id: CorrectionId { number: 1, term: 2 },
+            previous: CorrectionId::default(),
+            position: serde_json::from_value(position).unwrap(),
+            action: Action::DeleteDocuments(Selection::default()),
+        });
+        choose_correction(&[
+            Candidate {
+                copy: &copy(2),
+                run: Some(&run.to_finished()),
+                counted_id,
+            },
+            Candidate {
+                copy: &copy(other_term),
+                run: None,
+                counted_id: Some(100),
+            },
+        ])
+        .is_some()
+    }
+
+    #[test]
+    fn a_copy_without_the_rollups_of_expired_documents_is_not_chosen() {
+        assert!(is_chosen(Some(50), 2));
+        assert!(!is_chosen(Some(0), 2));
+        assert!(!is_chosen(None, 2));
+    }
+
+    #[test]
+    fn a_correction_stays_undone_after_a_leader_without_it() {
+        assert!(is_chosen(Some(100), 2));
+        assert!(!is_chosen(Some(100), 3));
+    }
 }

@@ -22,6 +22,9 @@ const UPDATES_MIN: usize = 2000;
 /// admits their messages.
 const DOCUMENT_UPDATES_MIN: usize = 8;
 
+/// The spare space that a rebuild needs for the write-ahead log.
+const REBUILD_BYTES_MIN: u64 = 16 << 20;
+
 /// The margin consists of this and one segment of the journal.
 const MARGIN_BYTES: u64 = 8 << 20;
 
@@ -70,12 +73,22 @@ impl DiskBudget {
 
 /// Returns how many updates fit into the spare space of this node, and of a majority in a cluster.
 fn fitting_updates(target: &Target<'_>) -> usize {
-    let mut bytes = spare_bytes(target.ingest);
-    if let Some(bytes_max) = target.leader.and_then(Leader::majority_file_bytes_max) {
-        // The members' files will grow to the size of this one, however far behind they are.
-        bytes = bytes.min(bytes_max.saturating_sub(file_bytes(target.ingest, &target.shard.name)));
-    }
+    let bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
     usize::try_from(bytes / UPDATE_BYTES).unwrap_or(usize::MAX)
+}
+
+/// Whether a rebuild would finish without a pause. It reuses the space of the deleted rollups.
+pub(crate) fn has_room_for_rebuild(ingest: &Ingest, leader: Option<&Leader>, vhost: &Name) -> bool {
+    usable_bytes(ingest, leader, vhost) >= REBUILD_BYTES_MIN
+}
+
+fn usable_bytes(ingest: &Ingest, leader: Option<&Leader>, vhost: &Name) -> u64 {
+    let mut bytes = spare_bytes(ingest);
+    if let Some(bytes_max) = leader.and_then(Leader::majority_file_bytes_max) {
+        // The members' files will grow to the size of this one, however far behind they are.
+        bytes = bytes.min(bytes_max.saturating_sub(file_bytes(ingest, vhost)));
+    }
+    bytes
 }
 
 /// Returns the size at which a virtual host's file uses up this node's spare space.

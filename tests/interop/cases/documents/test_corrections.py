@@ -1,12 +1,17 @@
 """Deleting readings and series, and rebuilding series."""
 
 import contextlib
+import json
+import select
+import signal
+import sqlite3
+import subprocess
 
 from cluster import Cluster
-from command_line import menzil
+from command_line import binary, menzil
 from mqtt_node import Node, node  # noqa: F401
 from support import replicated_documents
-from support.collection_files import checkpoint, positions, restore
+from support.collection_files import FILE, checkpoint, positions, restore
 from support.corrections import DELETE, DELETE_SERIES, REBUILD, correct
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.polling import until
@@ -30,6 +35,33 @@ def without_warm(docs):
 
 def fields(api):
     return [one["name"] for one in api.get(f"{AT}/fields")["fields"]]
+
+
+def sql(own, statement):
+    with contextlib.closing(sqlite3.connect(own.data / FILE, timeout=60, isolation_level=None)) as db:
+        return db.execute(statement).fetchall()
+
+
+def refuse_inserts(own, table):
+    sql(own, "create table if not exists _corrections (collection text primary key, run text not null)")
+    sql(own, f"create trigger refuse before insert on {table} begin select raise(abort, 'refused'); end")
+
+
+def has_correction(own):
+    has_table = sql(own, "select 1 from sqlite_schema where name = '_corrections'")
+    return has_table and sql(own, "select 1 from _corrections")
+
+
+def begin(own, route, body):
+    """Begins the collection's first correction, and does not wait for its end."""
+    def has_begun():
+        with contextlib.closing(own.api().connect()) as connection:
+            headers = {"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q=", "Content-Type": "application/json"}
+            connection.request("POST", f"/api/{route}", json.dumps(body), headers)
+            until(lambda: has_correction(own) or select.select([connection.sock], [], [], 0)[0])
+        return has_correction(own)
+
+    until(has_begun)
 
 
 def test_deleted_readings_and_series_leave_exact_rollups(node, sink):
@@ -132,6 +164,53 @@ def test_a_restore_repeats_the_corrections_before_its_restore_point(node, tmp_pa
         assert ("air.rh" in fields(own.api())) == bool(point)
 
 
+def test_a_restore_counts_readings_that_were_deleted_and_sent_again(node, tmp_path):
+    own = node()
+    set_rule(own, drop_repeats=True)
+    with following(own, tmp_path / "backup") as follower:
+        send(own, fleet(1, 30))
+        correct(own.api(), DELETE, WARM)
+        send(own, fleet(1, 30))
+        docs = documents(own.api())
+        own.stop()
+        assert follower.wait(60) == 0
+    restore(own, tmp_path / "backup", "restored")
+    assert documents(own.api()) == docs
+
+
+def test_a_backup_copies_a_collection_again_after_a_correction(node, tmp_path):
+    own, backup = node(ingest_wait_seconds=60), tmp_path / "backup"
+    set_rule(own)
+    send(own, [*fleet(1, 30), *[("site/large/x", b'{"note": "%b"}' % (b"x" * 100_000))] * 120])
+    copy = backup / "collections" / "documents"
+    docs = documents(own.api())[:30]
+    with subprocess.Popen([binary(), "backup", backup, "--data-dir", own.data]) as command:
+        until(lambda: copy.exists() and copy.stat().st_size)
+        command.send_signal(signal.SIGSTOP)
+        try:
+            correct(own.api(), DELETE, {"topic": "site/large/x"})
+        finally:
+            command.send_signal(signal.SIGCONT)
+    assert command.returncode == 0
+    restore(own, backup, "restored")
+    # The server may have sent the whole backup before the command was stopped.
+    assert len(documents(own.api())) in (30, 150)
+    check(own.api(), docs)
+
+
+def test_series_are_not_deleted_during_a_rebuild(node):
+    own = node()
+    set_rule(own)
+    send(own, fleet(1, 30))
+    check(own.api())
+    refuse_inserts(own, "_series_readings")
+    begin(own, REBUILD, {})
+    until(lambda: not sql(own, "select 1 from _series_readings"))
+    assert own.api().request("POST", DELETE_SERIES, {"field": "temp"}).status == 503
+    sql(own, "drop trigger refuse")
+    until(lambda: own.api().request("POST", DELETE_SERIES, {"field": "temp"}).status < 400)
+
+
 def test_all_members_follow_also_one_that_was_down(tmp_path):
     with Cluster(3) as cluster:
         ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"time_field": "Ts"})
@@ -173,6 +252,7 @@ def test_readings_and_series_are_deleted_on_a_full_disk(small_disk):
         with contextlib.suppress(OSError), (small_disk / "filler").open("wb", buffering=0) as filler:
             while filler.write(bytes(4096)):
                 pass
+        assert "nearly full" in own.api().request("POST", REBUILD, {}).json["reason"]
         correct(own.api(), DELETE_SERIES, {"field": "air.rh"})
         correct(own.api(), DELETE, WARM)
         check(own.api(), docs, ROLLUPS)

@@ -284,7 +284,8 @@ impl Copies {
         step: u64,
         minimum: u64,
     ) -> Result<CopyState, Error> {
-        self.transaction(|db| {
+        self.sqlite()?.write_even_if_full(|db, _| {
+            db.execute_batch(SCHEMA)?;
             db.execute(
                 "UPDATE _copies SET index_version = max(index_version + ?2, ?3) WHERE name = ?1",
                 params![name.as_str(), step, minimum],

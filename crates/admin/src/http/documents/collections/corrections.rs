@@ -283,6 +283,10 @@ impl Target {
         let Self { collections, name } = self.clone();
         let count = move || {
             let sink = collections.sink_for_collection(&name)?;
+            // During another correction, an empty selection would be reported as done too early.
+            collections
+                .ingest
+                .check_correction(&collections.request.shard, &name, &action)?;
             let preview = Series::new(sink.database()?, &name).preview(&mut action)?;
             Ok((action, preview))
         };
