@@ -5,6 +5,7 @@
 //! history of one numeric field of the documents of one topic.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use menzil_base::config::IngestRule;
 use menzil_base::json_table::value_to_json;
@@ -94,14 +95,8 @@ impl Rule {
         });
         let level_names = mapping.topic_levels.iter().flat_map(TopicLevels::names);
         ReadingRule {
-            filter: config
-                .topic
-                .clone()
-                .unwrap_or_else(|| binding_key_to_filter(config.binding_key())),
-            exchange: config
-                .exchange
-                .is_some()
-                .then(|| text_of(self.exchange_name())),
+            filter: self.message_filter(),
+            exchange: self.exchange(),
             time_field: mapping.time_field.clone(),
             clock: mapping.clock.clone(),
             device_field: self.device_field().map(str::to_owned),
@@ -122,12 +117,23 @@ impl Rule {
         self.config.device_field.as_deref()
     }
 
-    /// Returns a topic filter for the rule's series, whose topics can end with a device.
-    fn series_filter(&self) -> String {
-        let filter = match &self.config.topic {
+    fn exchange(&self) -> Option<String> {
+        self.config
+            .exchange
+            .is_some()
+            .then(|| text_of(self.exchange_name()))
+    }
+
+    fn message_filter(&self) -> String {
+        match &self.config.topic {
             Some(topic) => topic.clone(),
             None => binding_key_to_filter(self.config.binding_key()),
-        };
+        }
+    }
+
+    /// Returns a topic filter for the rule's series, whose topics can end with a device.
+    fn series_filter(&self) -> String {
+        let filter = self.message_filter();
         if self.device_field().is_some() && !filter.ends_with('#') {
             return filter + "/#";
         }
@@ -293,6 +299,9 @@ impl Rules {
     pub(crate) fn alerts(&self) -> Vec<Definition> {
         let mut definitions = Vec::new();
         for rule in &self.rules {
+            // Some exchanges ignore the binding key, so it is used only where needed.
+            let has_filter = rule.config.topic.is_some()
+                || (self.rules.len() > 1 && !rule.config.binding_key().is_empty());
             for alert in rule.config.alerts.iter().flatten() {
                 let conditions = [
                     alert
@@ -307,22 +316,39 @@ impl Rules {
                         .map(Condition::Below),
                     alert.silent_seconds.map(Condition::SilentSeconds),
                 ];
-                definitions.extend(conditions.into_iter().flatten().map(|condition| {
-                    Definition {
-                        rule: rule.config.name().to_owned(),
-                        name: alert.name.clone(),
-                        field: alert.field.clone(),
-                        condition,
-                        for_seconds: alert.for_seconds.unwrap_or(0),
-                        // Some exchanges ignore the binding key, so it is used only where needed.
-                        filter: (rule.config.topic.is_some() || self.rules.len() > 1)
-                            .then(|| rule.series_filter()),
-                        has_routing_keys: rule.config.exchange.is_some(),
-                    }
-                }));
+                definitions.extend(
+                    conditions
+                        .into_iter()
+                        .flatten()
+                        .map(|condition| Definition {
+                            rule: rule.config.name().to_owned(),
+                            name: alert.name.clone(),
+                            field: alert.field.clone(),
+                            condition,
+                            for_seconds: alert.for_seconds.unwrap_or(0),
+                            filter: has_filter.then(|| rule.series_filter()),
+                            message_filter: has_filter.then(|| rule.message_filter()),
+                            has_routing_keys: rule.config.exchange.is_some(),
+                            other_exchanges: self.other_exchanges(rule),
+                        }),
+                );
             }
         }
         definitions
+    }
+
+    fn other_exchanges(&self, own: &Rule) -> BTreeSet<String> {
+        let name = |rule: &Rule| {
+            rule.exchange()
+                .unwrap_or_else(|| Definition::MQTT_EXCHANGE.to_owned())
+        };
+        let own_name = name(own);
+        self.rules
+            .iter()
+            .filter(|rule| rule.config.exchange != own.config.exchange)
+            .map(name)
+            .filter(|other| *other != own_name)
+            .collect()
     }
 
     /// The limits on documents at the time `now_ms`.

@@ -20,6 +20,7 @@ mod run;
 mod silence;
 mod state;
 mod table;
+mod uptime;
 
 pub use self::copy::{AlertPage, AlertPosition};
 pub use self::definition::{Condition, Definition};
@@ -27,6 +28,7 @@ pub(super) use self::evaluation::Evaluator;
 pub use self::query::{Change, Changes, Excursion, Selection};
 pub use self::silence::Coverage;
 pub use self::state::{AlertState, AlertVersion};
+pub use self::uptime::INTERRUPTION_DIVISOR;
 use super::Series;
 use super::tables::Tables;
 use crate::Error;
@@ -58,12 +60,13 @@ impl Series<'_> {
                 alerts.checked_id = alerts.checked_id.max(state.counted_id);
                 alerts.define(definitions);
 
+                let revision = alerts.revision;
                 let mut runs = tables.open_runs()?;
                 runs.retain(|run| !alerts.applies(run.definition, &run.topic));
                 for run in &mut runs {
                     run.withdraw(now, &mut alerts);
                 }
-                tables.save_runs(&runs)?;
+                tables.save_changes(runs, &mut alerts, revision)?;
             }
             state.details.alerts = Some(alerts);
             Ok(tables.save_if_changed(&before, state)?.details.alerts)

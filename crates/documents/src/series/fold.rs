@@ -188,7 +188,7 @@ impl Aggregator {
         if !self.values.is_empty() && self.first_time.is_none_or(|first| time < first) {
             self.first_time = Some(time);
         }
-        self.summarize_values(Arrival::from_row(row), time);
+        self.summarize_values(row, time);
     }
 
     /// Fills `values` from a document and adds the missing series. Returns the readings' time.
@@ -229,7 +229,8 @@ impl Aggregator {
     }
 
     /// Moves the readings in `values` into the summaries of their series.
-    fn summarize_values(&mut self, arrival: Arrival, time: i64) {
+    fn summarize_values(&mut self, row: &Row, time: i64) {
+        let arrival = Arrival::from_row(row);
         for (position, value) in self.values.drain(..) {
             // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
             if let Some(pending) = self
@@ -243,8 +244,7 @@ impl Aggregator {
                     time,
                     id: arrival.id,
                 });
-                self.alerts
-                    .add(position, &pending.topic, &pending.field, summary.last);
+                self.alerts.add(position, row, &pending.field, summary.last);
                 let is_new = merge_or_insert(
                     &mut pending.summaries,
                     &summary,

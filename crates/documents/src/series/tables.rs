@@ -452,8 +452,14 @@ impl<'a> Tables<'a> {
         // Fewer deletions than the limit mean that no expired rollup remains.
         let has_finished_expiry = (1..rows_max).contains(&deleted);
         if start > 0 && has_finished_expiry {
+            // Alerts need the series of a device that still reports, whatever its clock says.
+            let arrival_condition = if state.alerts().is_some() {
+                format!(" AND latest_id / 1000 < {start}")
+            } else {
+                String::new()
+            };
             let delete = format!(
-                "DELETE FROM {} WHERE latest_time < {start}{}",
+                "DELETE FROM {} WHERE latest_time < {start}{arrival_condition}{}",
                 self.series,
                 id_condition("latest_id")
             );

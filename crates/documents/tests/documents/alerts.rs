@@ -1,6 +1,6 @@
 //! Alerts on readings against a model, while readings arrive in any order and alerts are copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_documents::document::{Row, Source};
@@ -45,7 +45,9 @@ impl Collection {
             condition,
             for_seconds,
             filter: None,
+            message_filter: None,
             has_routing_keys: false,
+            other_exchanges: BTreeSet::new(),
         };
         collection.series().configure(&settings()).unwrap();
         collection
@@ -282,4 +284,81 @@ fn retention_deletes_the_history_of_the_device_that_has_most() {
     let kept = collection.series().excursions(&early).unwrap();
     let kept: Vec<_> = kept.iter().map(|one| (&*one.topic, one.start)).collect();
     assert_eq!(kept, [("t/2", START + 22), ("t/1", START)]);
+}
+
+test_on_both_sinks!(a_short_interruption_does_not_restart_a_silence);
+fn a_short_interruption_does_not_restart_a_silence(store: &Store) {
+    let mut collection = Collection::new(store, Condition::SilentSeconds(6000), 0);
+    collection.append(NOW, &[(1, NOW, 4)]);
+    let due_minute = |from, to| {
+        let coverage = Coverage {
+            from: NOW + from * MINUTE,
+            to: NOW + to * MINUTE,
+        };
+        (collection
+            .series()
+            .review_alerts(coverage, 0, coverage.to)
+            .unwrap()
+            .1
+            - NOW)
+            / MINUTE
+    };
+    assert_eq!(due_minute(0, 30), 100);
+    assert_eq!(due_minute(41, 80), 141);
+    assert_eq!(due_minute(81, 135), 141);
+    assert_eq!(due_minute(140, 149), 150);
+    assert_eq!(collection.outlines(), []);
+    due_minute(140, 150);
+    assert_eq!(collection.outlines().len(), 1);
+}
+
+test_on_both_sinks!(a_stopped_clock_raises_an_alert_and_a_repeat_does_not);
+fn a_stopped_clock_raises_an_alert_and_a_repeat_does_not(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    for (minute, value) in [(0, 12), (6, 11), (12, 12)] {
+        collection.append(NOW + minute * MINUTE, &[(1, START, value), (2, START, 12)]);
+    }
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), START, None, Some(12.0))]
+    );
+}
+
+test_on_both_sinks!(a_clock_behind_the_retention_raises_an_alert);
+fn a_clock_behind_the_retention_raises_an_alert(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    for elapsed in [0, 5 * MINUTE] {
+        collection.append(NOW + elapsed, &[(1, START + elapsed, 12)]);
+        collection.series().trim_rollups([NOW; 3]).unwrap();
+        let coverage = Coverage {
+            from: NOW,
+            to: NOW + elapsed,
+        };
+        collection
+            .series()
+            .review_alerts(coverage, 0, coverage.to)
+            .unwrap();
+    }
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), START, None, Some(12.0))]
+    );
+}
+
+test_on_both_sinks!(an_end_does_not_hide_another_alert_of_its_name);
+fn an_end_does_not_hide_another_alert_of_its_name(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+    let kept = collection.state().definitions().next().unwrap().clone();
+    let removed = Definition {
+        rule: "other".to_owned(),
+        ..kept.clone()
+    };
+    collection
+        .series()
+        .define_alerts(&[kept.clone(), removed], 0, NOW)
+        .unwrap();
+    collection.append(NOW, &[(1, START, 12)]);
+    collection.series().define_alerts(&[kept], 0, NOW).unwrap();
+    let feed = collection.series().alert_changes(0, 10).unwrap();
+    assert!(feed.changes.last().unwrap().is_firing);
 }

@@ -1,14 +1,14 @@
 //! The part of a collection's writer that applies the definitions of alerts and detects silences.
 //!
-//! Invariant: a silence starts only if the broker has accepted readings for its whole length, and
-//! the series include every reading that arrived in that time.
+//! Invariant: a silence starts only if the broker has accepted readings for its whole length, apart
+//! from short interruptions, and the series include every reading that arrived in that time.
 
 use std::time::{Duration, Instant};
 
 use menzil_core::{EntryState, QueueSlice};
 use menzil_documents::Error;
 use menzil_documents::series::State;
-use menzil_documents::series::alerts::{AlertState, Coverage, Definition};
+use menzil_documents::series::alerts::{AlertState, Coverage, Definition, INTERRUPTION_DIVISOR};
 use menzil_documents::sink::Cursor;
 use menzil_model::Sequence;
 
@@ -22,9 +22,6 @@ const IDLE_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause after a review is at least this many times as long as the review.
 const PAUSE_FACTOR: u32 = 10;
-
-/// Silences are measured anew after an interruption of this fraction of the shortest one.
-const INTERRUPTION_DIVISOR: i64 = 10;
 
 /// An alert should select a series once a document has this age, or this many have been stored.
 const FIRST_READING_MS: i64 = 60_000;
@@ -141,11 +138,8 @@ impl AlertWriter {
             .availability
             .update(target, shortest_silence.unwrap_or(0));
         if let Some(length) = shortest_silence {
-            // The upper bound applies after the clock has moved back.
-            self.silence_due = self
-                .silence_due
-                .min(coverage.to + length)
-                .max(coverage.from + length);
+            // This bound applies after the clock has moved back.
+            self.silence_due = self.silence_due.min(coverage.to + length);
         }
         if !is_counted || self.definitions().next().is_none() {
             return Ok(());

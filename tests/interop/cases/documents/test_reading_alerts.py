@@ -6,7 +6,10 @@ import signal
 import time
 import zoneinfo
 
+import pytest
+
 from command_line import menzil
+from management import message, path
 from mqtt_node import node  # noqa: F401
 from support.alert_receiver import COLLECTION, listed, receiver  # noqa: F401
 from support.collection_files import checkpoint, positions, restore
@@ -127,6 +130,42 @@ def test_an_alert_applies_to_the_devices_of_its_rule_until_it_changes(node, sink
     assert excursions(api, field="other") == []
     api.put("ingest-rules/%2F/readings", RULE)
     until(lambda: api.get(f"{AT}/excursions", topic="cold/a")["excursions"][0].get("withdrawn"))
+
+
+@pytest.mark.parametrize("has_gateway", [False, True])
+def test_a_limit_applies_only_to_the_messages_of_its_rule(node, has_gateway):
+    own = node()
+    api = own.api()
+    sources = {"fridge": {"exchange": "amq.topic", "binding_key": "site.#.fridge.*"},
+               "freezer": {"exchange": "amq.topic", "binding_key": "site.#.freezer.*"},
+               "fanout": {"exchange": "amq.fanout", "binding_key": ""},
+               "gateway": {"topic": "gw", "device_field": "id"}, "probe": {"topic": "gw/probe"}}
+    if not has_gateway:
+        del sources["gateway"]
+    for name, source in sources.items():
+        alerts = [WARM | {"name": name, "for_seconds": 0}]
+        api.put(f"ingest-rules/%2F/{name}", {"collection": "readings", "series": True, "alerts": alerts} | source)
+    until(lambda: len(api.get(f"{AT}/excursions")["alerts"]) == len(sources))
+    payload = json.dumps({"id": "a", "celsius": 9})
+    for exchange, key in ("amq.topic", "site.a.b.fridge.1/2"), ("amq.fanout", "van"):
+        api.post(path("exchanges", "/", exchange, "publish"), message(key, payload))
+    send(own, [("gw", payload.encode()), ("gw/probe", payload.encode())])
+    assert sorted((one["alert"], one["topic"]) for one in api.get(f"{AT}/excursions")["excursions"]) == [
+        ("fanout", "van"), ("fridge", "site.a.b.fridge.1/2"), *[("gateway", "gw/a")] * has_gateway,
+        ("probe", "gw/probe")]
+
+
+def test_many_changes_of_one_device_do_not_delay_another(node, receiver):
+    own = start(node, {"alert_url": receiver.url}, split=True, device_field="id", alerts=[WARM | {"for_seconds": 0}])
+    batch = [{"id": "door" if number < 300 else "van", "ts": at(5 * number), "celsius": 4 if number % 2 else 9}
+             for number in range(302)]
+    send(own, [("cold", json.dumps(batch).encode())])
+    until(lambda: len(receiver.alerts(f"{COLLECTION}:warm")) >= 302, pause=0.2)
+    door = receiver.alerts(f"{COLLECTION}:warm:cold/door")
+    assert [(one["since"], one["status"]) for one in door] == [
+        (at(10 * number), status) for number in range(150) for status in ("firing", "resolved")]
+    assert receiver.alerts(f"{COLLECTION}:warm")[-1] == door[-1]
+    assert any("cold/van" in body["text"] for body in receiver.bodies())
 
 
 def test_deleted_readings_and_series_leave_no_alert(node, sink):

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::run::Run;
 use super::state::{AlertState, AlertVersion, NO_EPOCH};
 use super::table::alerts_lost;
+use super::uptime::Uptime;
 use crate::Error;
 use crate::series::Series;
 use crate::series::state::State;
@@ -80,6 +81,7 @@ impl AlertPage {
             state.checked_id = state.checked_id.min(last_id.cast_unsigned());
             state.epoch = NO_EPOCH;
             state.origin = None;
+            state.uptime = Uptime::default();
         }
     }
 }

@@ -5,11 +5,9 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use super::evaluation::repeat_hidden_starts;
 use super::neighbours::{self, Lookup};
 use super::run::{Run, Span};
 use super::state::AlertState;
-use super::table::NO_END;
 use crate::Error;
 use crate::document::Row;
 use crate::series::readings;
@@ -65,15 +63,13 @@ impl Tables<'_> {
         if !std::mem::take(&mut alerts.has_marked_runs) {
             return Ok(());
         }
-        let condition = format!("end_time = {NO_END} OR details LIKE '%deleted_ids%'");
-        let (mut runs, marked): (Vec<_>, Vec<_>) = self
-            .read_runs(&condition, None)?
-            .into_iter()
-            .partition(|run| run.deleted_ids.is_empty());
+        let mut marked = self.read_runs("details LIKE '%deleted_ids%'", None)?;
+        marked.retain(|run| !run.deleted_ids.is_empty());
         let mut lookups = self.lookups(&marked)?;
         neighbours::read(self, state, &mut lookups)?;
 
         let revision = alerts.revision;
+        let mut runs = Vec::new();
         for (mut run, lookup) in marked.iter().cloned().zip(lookups) {
             if let Some(span) = remaining_span(&run, lookup.neighbours) {
                 let definition = alerts
@@ -91,9 +87,7 @@ impl Tables<'_> {
             run.revision = alerts.next_revision();
             runs.push(run);
         }
-        repeat_hidden_starts(&mut runs, alerts, revision);
-        runs.retain(|run| run.revision > revision);
-        self.save_runs(&runs)
+        self.save_changes(runs, alerts, revision)
     }
 
     /// Returns a lookup of all readings of each run.

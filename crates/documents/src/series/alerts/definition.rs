@@ -1,8 +1,10 @@
 //! The definition of an alert, as it is stored with a collection's series.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::document::filter_matches;
+use crate::document::{Row, filter_matches, leaves};
 
 /// One condition of an ingest rule's alert. An alert with two limits has two definitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,8 +21,12 @@ pub struct Definition {
     pub for_seconds: u64,
     /// An MQTT topic filter for the series, or `None` for all.
     pub filter: Option<String>,
+    /// The filter for the rule's messages. Unlike `filter`, it has no levels for devices.
+    pub message_filter: Option<String>,
     /// Whether the topics are routing keys, whose dots count as slashes.
     pub has_routing_keys: bool,
+    /// The exchanges that only other rules name. Any other exchange can be bound to this rule's.
+    pub other_exchanges: BTreeSet<String>,
 }
 
 /// What raises an alert.
@@ -39,14 +45,37 @@ pub enum Condition {
 impl Eq for Condition {}
 
 impl Definition {
+    /// The exchange that stands for MQTT topics, whose messages it also gets.
+    pub const MQTT_EXCHANGE: &str = "amq.topic";
+
     pub(super) fn selects_field(&self, field: &str) -> bool {
         self.field.as_ref().is_none_or(|own| own == field)
     }
 
     pub(super) fn selects_topic(&self, topic: &str) -> bool {
-        match &self.filter {
+        self.matches(self.filter.as_deref(), topic)
+    }
+
+    /// Whether a document belongs to this definition's rule.
+    pub(super) fn selects_document(&self, row: &Row) -> bool {
+        if !self.other_exchanges.is_empty() {
+            let origin = leaves::text_at(&row.doc, "_exchange");
+            if self
+                .other_exchanges
+                .contains(origin.as_deref().unwrap_or(Self::MQTT_EXCHANGE))
+            {
+                return false;
+            }
+        }
+        self.matches(self.message_filter.as_deref(), &row.topic)
+    }
+
+    fn matches(&self, filter: Option<&str>, topic: &str) -> bool {
+        match filter {
+            // A slash is part of a word, unless the binding key has it too or a device follows.
             Some(filter) if self.has_routing_keys => {
-                filter_matches(filter, &topic.replace('.', "/"))
+                words_match(filter, topic.split('.'))
+                    || words_match(filter, topic.split(['.', '/']))
             }
             Some(filter) => filter_matches(filter, topic),
             None => true,
@@ -85,6 +114,31 @@ impl Condition {
             Self::Above(_) => value > other,
             Self::Below(_) => value < other,
             Self::SilentSeconds(_) => false,
+        }
+    }
+}
+
+/// Matches a routing key. As in a binding key, `#` can stand for words anywhere in the filter.
+fn words_match<'a>(filter: &str, mut words: impl Iterator<Item = &'a str> + Clone) -> bool {
+    let mut levels = filter.split('/');
+    // The levels after the last `#`, and the words after those for which it stands.
+    let mut retry = None;
+    loop {
+        let level = levels.next();
+        if level == Some("#") {
+            retry = Some((levels.clone(), words.clone()));
+            continue;
+        }
+        let Some(word) = words.next() else {
+            return level.is_none();
+        };
+        if level != Some("+") && level != Some(word) {
+            let Some((later_levels, later_words)) = &mut retry else {
+                return false;
+            };
+            later_words.next();
+            levels.clone_from(later_levels);
+            words.clone_from(later_words);
         }
     }
 }

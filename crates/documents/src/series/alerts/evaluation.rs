@@ -12,12 +12,15 @@ use super::neighbours::{self, Lookup};
 use super::run::{Run, Span};
 use super::state::AlertState;
 use crate::Error;
+use crate::document::Row;
 use crate::series::state::State;
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
 
 /// The number of series whose runs one statement reads.
 const SERIES_PER_SELECT: usize = 256;
+/// Series that are less late than this share a statement.
+const LATENESS_MS_MIN: i64 = 60_000;
 
 /// Collects the readings of the fields that have limits, and evaluates them.
 #[derive(Default)]
@@ -27,8 +30,8 @@ pub(in crate::series) struct Evaluator {
     checked_id: i64,
     /// Each reading has the caller's position of its series.
     readings: Vec<(usize, Reading)>,
-    /// The positions of the series that have a reading beyond a limit.
-    out_of_range: Vec<usize>,
+    /// The positions of the series that have a reading beyond a limit, each with its number.
+    out_of_range: BTreeSet<(usize, u64)>,
 }
 
 /// A series whose runs may change.
@@ -36,6 +39,8 @@ struct Candidate<'a> {
     topic: &'a str,
     field: &'a str,
     number: i64,
+    /// The numbers of the limits that the new readings exceed.
+    exceeded: Vec<u64>,
     /// The new readings, sorted.
     readings: Vec<Reading>,
 }
@@ -67,7 +72,7 @@ impl Evaluator {
     pub(in crate::series) fn add(
         &mut self,
         position: usize,
-        topic: &str,
+        row: &Row,
         field: &str,
         reading: Reading,
     ) {
@@ -75,12 +80,11 @@ impl Evaluator {
             return;
         }
         let mut has_limit = false;
-        for (_, limit) in &self.limits {
+        for (number, limit) in &self.limits {
             if limit.selects_field(field) {
                 has_limit = true;
-                if limit.condition.is_out_of_range(reading.value) && limit.selects_topic(topic) {
-                    self.out_of_range.push(position);
-                    break;
+                if limit.condition.is_out_of_range(reading.value) && limit.selects_document(row) {
+                    self.out_of_range.insert((position, *number));
                 }
             }
         }
@@ -104,7 +108,12 @@ impl Evaluator {
         };
         let candidates = self.take_candidates(tables, names, numbers)?;
         let mut checks = Vec::new();
-        for chunk in candidates.chunks(SERIES_PER_SELECT) {
+        // A statement reads from the earliest time of its series, so those must be similarly late.
+        let lateness = |series: &Candidate<'_>| {
+            ((last.id / 1000 - series.earliest()) / LATENESS_MS_MIN).checked_ilog2()
+        };
+        let groups = candidates.chunk_by(|a, b| lateness(a) == lateness(b));
+        for chunk in groups.flat_map(|group| group.chunks(SERIES_PER_SELECT)) {
             checks.extend(self.read_checks(tables, chunk)?);
         }
         let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
@@ -120,9 +129,7 @@ impl Evaluator {
         for (check, lookup) in checks.into_iter().zip(&lookups) {
             runs.extend(check.apply(lookup, alerts));
         }
-        repeat_hidden_starts(&mut runs, alerts, revision);
-        runs.retain(|run| run.revision > revision);
-        tables.save_runs(&runs)?;
+        tables.save_changes(runs, alerts, revision)?;
         tables.trim_runs(alerts, added_runs)
     }
 
@@ -134,7 +141,7 @@ impl Evaluator {
         numbers: &[Option<i64>],
     ) -> Result<Vec<Candidate<'a>>, Error> {
         let readings = std::mem::take(&mut self.readings);
-        let out_of_range: BTreeSet<_> = self.out_of_range.drain(..).collect();
+        let out_of_range = std::mem::take(&mut self.out_of_range);
         let earliest = readings
             .iter()
             .map(|(_, reading)| reading.capped_time())
@@ -152,16 +159,21 @@ impl Evaluator {
                 .limits
                 .iter()
                 .any(|(_, limit)| limit.selects_field(field));
+            let exceeded: Vec<_> = out_of_range
+                .range((position, 0)..(position + 1, 0))
+                .map(|(_, limit)| *limit)
+                .collect();
             let may_have_runs = || topics.as_ref().is_none_or(|topics| topics.contains(topic));
             if let Some(number) = *number
                 && has_limit
-                && (out_of_range.contains(&position) || may_have_runs())
+                && (!exceeded.is_empty() || may_have_runs())
             {
                 indexes.push(Some(candidates.len()));
                 candidates.push(Candidate {
                     topic,
                     field,
                     number,
+                    exceeded,
                     readings: Vec::new(),
                 });
             } else {
@@ -216,8 +228,7 @@ impl Evaluator {
                     definition,
                     runs,
                 };
-                let is_out_of_range = |reading: &Reading| check.is_out_of_range(*reading);
-                if !check.runs.is_empty() || series.readings.iter().any(is_out_of_range) {
+                if !check.runs.is_empty() || series.exceeded.contains(number) {
                     checks.push(check);
                 }
             }
@@ -310,7 +321,8 @@ impl<'a> Check<'a> {
                     alerts,
                 )
             });
-            run.update(span, span.lasts(seconds), alerts);
+            let remains_excursion = run.is_excursion && span.includes(&run.span);
+            run.update(span, remains_excursion || span.lasts(seconds), alerts);
             run.is_approximate |= lookup.is_incomplete && run.revision > revision;
             runs.push(run);
         }
@@ -336,18 +348,4 @@ fn topics_with_runs(
         Ok(())
     })?;
     Ok((topics.len() <= runs_max).then(|| topics.into_iter().collect()))
-}
-
-/// Repeats the start of a firing excursion after the end of an earlier one of its alert and topic.
-/// A receiver would otherwise take the alert for resolved.
-pub(super) fn repeat_hidden_starts(runs: &mut [Run], alerts: &mut AlertState, revision: u64) {
-    runs.sort_by(|a, b| (&a.topic, &a.alert).cmp(&(&b.topic, &b.alert)));
-    for group in runs.chunk_by_mut(|a, b| a.topic == b.topic && a.alert == b.alert) {
-        let resolved = group.iter().map(|run| run.resolved).max().unwrap_or(0);
-        for run in group {
-            if run.is_firing() && resolved > revision.max(run.raised) {
-                run.raise(alerts);
-            }
-        }
-    }
 }

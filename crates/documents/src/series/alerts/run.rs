@@ -170,6 +170,26 @@ impl Span {
         let Self { first, last, .. } = self;
         // The second difference applies if a clock that was ahead is corrected during the run.
         let duration = (last.time - first.time).max(last.capped_time() - first.capped_time());
-        duration / 1000 >= seconds.cast_signed()
+        duration.max(self.stopped_clock_ms()) / 1000 >= seconds.cast_signed()
+    }
+
+    /// Returns for how long readings with one time have arrived. Repeats of one reading give 0.
+    fn stopped_clock_ms(&self) -> i64 {
+        let Self {
+            first, peak, last, ..
+        } = self;
+        let has_changed = [peak, last]
+            .iter()
+            .any(|other| other.value.total_cmp(&first.value).is_ne());
+        let is_late = self.end.is_some_and(|end| end.id < last.id);
+        if first.time == last.time && has_changed && !is_late {
+            (last.id - first.id) / 1000
+        } else {
+            0
+        }
+    }
+
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        !self.first.supersedes(other.first) && !other.last.supersedes(self.last)
     }
 }

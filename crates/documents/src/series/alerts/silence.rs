@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use serde::{Deserialize, Serialize};
+
 use super::run::{Run, Span};
 use super::state::AlertState;
 use crate::Error;
@@ -15,7 +17,7 @@ use crate::sink::transaction::Record;
 const CLOCK_TOLERANCE_MS: i64 = 10 * ID_AHEAD_MS_MAX;
 
 /// A time in which the broker accepted readings, all of which the series now include.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
     /// The start, in milliseconds since 1970.
     pub from: i64,
@@ -25,7 +27,7 @@ pub struct Coverage {
 
 impl Series<'_> {
     /// Ends the silences of devices that have reported again, and the excursions of deleted series.
-    /// If `coverage` has reached the time `due`, also starts the silences that lie within it.
+    /// If `coverage` has reached the time `due`, also starts the silences that are due by its end.
     ///
     /// Returns the new state, and the earliest time at which another silence can be due.
     pub fn review_alerts(
@@ -38,6 +40,7 @@ impl Series<'_> {
         let alerts = self.change_alerts(|tables, alerts, rows_max| {
             let revision = alerts.revision;
             let added_runs = alerts.added_runs;
+            alerts.uptime.record(coverage, &alerts.definitions);
             let mut runs = tables.open_runs()?;
             end_runs(tables, alerts, &mut runs, coverage.to)?;
             if coverage.to >= due {
@@ -46,8 +49,7 @@ impl Series<'_> {
                 runs.extend(started);
                 next_due = due;
             }
-            runs.retain(|run| run.revision > revision);
-            tables.save_runs(&runs)?;
+            tables.save_changes(runs, alerts, revision)?;
             tables.trim_runs(alerts, added_runs)
         })?;
         Ok((alerts, next_due))
@@ -116,6 +118,7 @@ fn start_silences(
         };
         // This covers the devices that are new or silent now.
         next_due = next_due.min(coverage.to + length);
+        let earliest_due = alerts.uptime.earliest_due(number, length);
         for (topic, mut last) in last_arrivals(tables, |topic, field| {
             definition.selects_field(field) && definition.selects_topic(topic)
         })? {
@@ -127,7 +130,7 @@ fn start_silences(
                 last.time = coverage.from;
             }
             let span = Span::new(to_reading(last));
-            let due = span.first.time.max(coverage.from) + length;
+            let due = earliest_due.max(span.first.time + length);
             if due > coverage.to || started.len() as u64 >= rows_max {
                 next_due = next_due.min(due);
                 continue;

@@ -9,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
+use super::uptime::Uptime;
 
 /// The epoch of a copy that matches no other.
 pub(super) const NO_EPOCH: u64 = 0;
@@ -40,6 +41,8 @@ pub struct AlertState {
     pub(super) trimmed_revision: u64,
     /// Whether some runs have readings of deleted documents.
     pub(super) has_marked_runs: bool,
+    #[serde(default)]
+    pub(super) uptime: Uptime,
 }
 
 /// Identifies the contents of a copy of the alerts. A copy that is further advanced is greater.
@@ -85,6 +88,7 @@ impl AlertState {
         if source.is_included_in(self.version()) {
             self.checked_id = self.checked_id.max(source.checked_id);
             self.acknowledged = self.acknowledged.max(source.acknowledged);
+            self.uptime.clone_from(&source.uptime);
         }
     }
 

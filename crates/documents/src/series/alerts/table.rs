@@ -2,6 +2,8 @@
 //!
 //! The column `details` has the whole run as JSON. The others serve selections and SQL queries.
 
+use std::collections::{BTreeSet, HashMap};
+
 use super::run::Run;
 use super::state::AlertState;
 use crate::Error;
@@ -92,6 +94,40 @@ impl Tables<'_> {
 
     pub(super) fn open_runs(&mut self) -> Result<Vec<Run>, Error> {
         self.read_runs(&format!("end_time = {NO_END}"), None)
+    }
+
+    /// Saves the runs that have changed after `revision`. An end is followed by the start of each
+    /// firing excursion with its alert name and topic, which a receiver would take for resolved.
+    pub(super) fn save_changes(
+        &mut self,
+        mut runs: Vec<Run>,
+        alerts: &mut AlertState,
+        revision: u64,
+    ) -> Result<(), Error> {
+        runs.retain(|run| run.revision > revision);
+        self.save_runs(&runs)?;
+
+        let mut ends = HashMap::new();
+        for run in runs.iter().filter(|run| run.resolved > revision) {
+            let end = ends
+                .entry((run.topic.as_str(), run.alert.as_str()))
+                .or_default();
+            *end = run.resolved.max(*end);
+        }
+        if ends.is_empty() {
+            return Ok(());
+        }
+        let topics: BTreeSet<_> = ends.keys().map(|(topic, _)| *topic).collect();
+        let condition = format!("end_time = {NO_END} AND is_excursion = 1 AND topic");
+        let mut hidden = self.read_runs(&condition, Some(&Vec::from_iter(topics)))?;
+        hidden.retain(|run| {
+            ends.get(&(run.topic.as_str(), run.alert.as_str()))
+                .is_some_and(|end| *end > run.raised)
+        });
+        for run in &mut hidden {
+            run.raise(alerts);
+        }
+        self.save_runs(&hidden)
     }
 
     pub(super) fn save_runs(&mut self, runs: &[Run]) -> Result<(), Error> {
