@@ -50,14 +50,21 @@ fn text(alerts: &[Alert]) -> String {
     }
     // Rare alerts come first, so that a storm does not hide them.
     let mut counts = BTreeMap::<_, usize>::new();
-    for alert in &shown {
+    let mut repeats = BTreeMap::<_, usize>::new();
+    for &alert in &shown {
+        *repeats.entry(&alert.key).or_default() += 1;
         *counts
             .entry((alert.kind.clone(), alert.details.name.clone()))
             .or_default() += 1;
     }
     shown.sort_by_cached_key(|alert| {
         let count = counts.get(&(alert.kind.clone(), alert.details.name.clone()));
-        (count.copied(), !alert.is_firing(), alert.severity)
+        (
+            count.copied(),
+            !alert.is_firing(),
+            alert.severity,
+            repeats.get(&alert.key).copied(),
+        )
     });
     let total = shown.len() as u64;
     let firing = shown.iter().filter(|alert| alert.is_firing()).count() as u64;
