@@ -213,6 +213,7 @@ fn reword_serde_error(key: &str, is_list: bool, message: &str) -> String {
         "a string" | "path string" => "text in quotes",
         "a sequence" => "a list, such as [\"a\", \"b\"]",
         "i64" => "a whole number",
+        other if other.starts_with("a list item of ") => return format!("{key}: expected {other}"),
         "a JSON number" => {
             return format!(
                 "{key} has {} where a number is expected",

@@ -10,7 +10,7 @@ const PATH_BYTES_MAX: usize = 255;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "an object with a name, and optionally min and max"
+    expecting = "a list item of `fields` with a name, and optionally min and max"
 )]
 pub struct IngestField {
     /// The dotted path of the field, or `*` for all fields that are not listed.
@@ -36,7 +36,8 @@ pub(super) fn check_fields(fields: &[IngestField]) -> Result<(), String> {
         }
         if name != "*" && name.contains('*') {
             return Err(format!(
-                "fields: {name:?} cannot contain *: a name includes the fields nested in it, and * alone means all others"
+                "fields: {name:?} cannot contain *: a name includes the fields nested in it, and \
+                 * alone means all others"
             ));
         }
         if let (Some(min), Some(max)) = (min, max)
