@@ -17,6 +17,7 @@ mod findings;
 pub(crate) mod key;
 pub(crate) mod list;
 mod messages;
+mod refusals;
 mod sender;
 pub(crate) mod silences;
 mod tracker;

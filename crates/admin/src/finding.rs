@@ -40,6 +40,9 @@ pub(crate) struct Finding {
     /// The `id` of the link in `/api/links`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) link: Option<String>,
+    /// The MQTT client that the text names, if `object_type` does not identify it.
+    #[serde(skip)]
+    pub(crate) client_id: Option<String>,
 }
 
 /// Findings of equal severity are listed in this order.
@@ -154,6 +157,7 @@ impl Finding {
             routing_key: None,
             connection: None,
             link: None,
+            client_id: None,
         }
     }
 

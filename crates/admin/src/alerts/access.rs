@@ -24,7 +24,7 @@ pub(crate) struct Access {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Visibility {
     Full,
-    /// The text must not name devices or fields.
+    /// The text must not name devices, fields or the objects of a summary.
     Redacted,
     Hidden,
 }
@@ -46,7 +46,9 @@ impl Access {
                 .iter()
                 .any(|kind| json_name(kind) == alert.kind)
         };
-        if (is_monitored && !names_devices()) || is_allowed(self.check_read(node, alert))? {
+        if alert.is_summary() && !is_monitored && is_allowed(self.check_read(node, alert))? {
+            Ok(Visibility::Redacted)
+        } else if (is_monitored && !names_devices()) || is_allowed(self.check_read(node, alert))? {
             Ok(Visibility::Full)
         } else if is_monitored {
             Ok(Visibility::Redacted)
@@ -83,6 +85,9 @@ impl Access {
     /// Checks that the user may read an alert's object and its routing key.
     fn check_read(&self, node: &Node, alert: &Alert) -> Result<(), Denial> {
         self.check_read_key(&alert.key)?;
+        if alert.details.client_id.is_some() {
+            self.user.check_tag(Tag::Monitoring)?;
+        }
         let (Some(vhost), Some(key)) = (&alert.vhost, &alert.details.routing_key) else {
             return Ok(());
         };

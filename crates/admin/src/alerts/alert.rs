@@ -24,10 +24,11 @@ const COLLECTION_KINDS: [Kind; 7] = [
     Kind::UnreadablePayloads,
 ];
 const TOPIC_CHARS_MAX: usize = 255;
-/// A client identifier or a topic can have 64 KiB. A receiver that refused one alert for its size
-/// would get no further ones.
+/// A client identifier or a topic can have 64 KiB. A receiver could refuse an alert of that size.
 const OBJECT_BYTES_MAX: usize = 1024;
 const TEXT_BYTES_MAX: usize = 4096;
+const SUMMARY_OBJECT: &str = "other-objects";
+const SUMMARY_NAMES_MAX: usize = 10;
 
 /// A problem that has begun or ended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -72,6 +73,9 @@ pub(crate) struct Details {
     connection: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     link: Option<String>,
+    /// The MQTT client that the text names, if `object_type` does not identify it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) client_id: Option<String>,
     /// The name of the alert in its ingest rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
@@ -120,7 +124,7 @@ impl Alert {
             kind: json_name(finding.kind),
             vhost: vhost_of(finding).cloned(),
             object_type,
-            object: shorten(&finding.object, OBJECT_BYTES_MAX),
+            object: shorten_object(&finding.object),
             node: node_name().to_owned(),
             since,
             ended: None,
@@ -130,6 +134,7 @@ impl Alert {
                 routing_key: finding.routing_key.clone(),
                 connection: finding.connection.clone(),
                 link: finding.link.clone(),
+                client_id: finding.client_id.as_deref().map(shorten_object),
                 ..Details::default()
             },
         }
@@ -172,9 +177,14 @@ impl Alert {
         }
     }
 
-    /// Returns one alert for `count` more findings of this kind, which have no description.
-    pub(super) fn summary_of_others(&self, count: u64) -> Self {
-        let object = "other-objects";
+    /// Returns one alert for further objects with a finding of this kind, given the newest first.
+    pub(super) fn summary_of_others(&self, objects: &[String]) -> Self {
+        let object = SUMMARY_OBJECT;
+        let names: Vec<_> = objects
+            .iter()
+            .take(SUMMARY_NAMES_MAX)
+            .map(|name| quoted(shorten(name, Name::BYTES_MAX)))
+            .collect();
         Self {
             key: match &self.vhost {
                 Some(vhost) => Key::new(&["vhost", vhost, "other", object, &self.kind]),
@@ -183,9 +193,10 @@ impl Alert {
             object_type: json_name(ObjectType::Node),
             object: object.to_owned(),
             text: format!(
-                "The doctor has {} of the kind {}.",
-                format_count(count, "more finding"),
-                self.kind
+                "The doctor has {} of the kind {}, most recently for {}.",
+                format_count(objects.len() as u64, "more finding"),
+                self.kind,
+                names.join(", ")
             ),
             details: Details {
                 fix: Some("Fix the listed findings of this kind to see the others.".to_owned()),
@@ -195,12 +206,21 @@ impl Alert {
         }
     }
 
-    /// Returns this alert without the names of devices and fields.
+    /// Returns this alert without the names of devices and fields, or of a summary's objects.
     pub(crate) fn redacted(&self) -> Self {
+        let text = if self.is_summary() {
+            format!("The doctor has more findings of the kind {}.", self.kind)
+        } else {
+            redacted_text(&self.object)
+        };
         Self {
-            text: redacted_text(&self.object),
+            text,
             ..self.clone()
         }
+    }
+
+    pub(super) fn is_summary(&self) -> bool {
+        self.object == SUMMARY_OBJECT && self.object_type == "node"
     }
 
     pub(super) fn is_firing(&self) -> bool {
@@ -247,6 +267,11 @@ fn vhost_of(finding: &Finding) -> Option<&String> {
         return None;
     }
     finding.vhost.as_ref()
+}
+
+/// Returns a finding's `object` as its alert has it.
+pub(super) fn shorten_object(object: &str) -> String {
+    shorten(object, OBJECT_BYTES_MAX)
 }
 
 fn shorten(text: &str, bytes_max: usize) -> String {

@@ -18,9 +18,9 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use super::alert::{Alert, calendar_ms, json_name};
+use super::alert::{Alert, calendar_ms, json_name, shorten_object};
 use super::key::{Key, Scope};
-use super::tracker::{Entry, Tracker};
+use super::tracker::{ABSENCE_MS, Entry, Tracker};
 use super::{Alerts, messages};
 use crate::doctor::{DESCRIBED_MAX, Doctor, Report};
 use crate::finding::{Finding, Kind, ObjectType, Severity};
@@ -34,6 +34,8 @@ const STORE_PAUSE: Duration = Duration::from_secs(1);
 const STORED_AT_ONCE_MAX: usize = 500;
 const ENTRY_BYTES: u64 = 2048;
 
+/// The kind and the virtual host of an alert.
+type Group = (String, Option<String>);
 /// The shards that this node led at the last report.
 type LedShards = BTreeMap<String, Weak<ShardDriver>>;
 
@@ -110,7 +112,7 @@ fn observe(
 /// Updates the tracker from a report, and returns the starts and ends.
 fn compare(tracker: &mut Tracker, node: &Node, report: &Report, now_ms: u64) -> Vec<Alert> {
     let mut changes = Vec::new();
-    let mut incomplete_groups = BTreeSet::new();
+    let mut summaries = BTreeMap::new();
     let mut seen = BTreeSet::new();
     for (findings, omitted) in report.groups() {
         let mut alerts: Vec<_> = findings
@@ -122,18 +124,16 @@ fn compare(tracker: &mut Tracker, node: &Node, report: &Report, now_ms: u64) -> 
         // Of the findings that share a key, the most severe one is kept.
         alerts.sort_by_key(|alert| alert.severity);
         alerts.retain(|alert| seen.insert(alert.key.clone()));
-        if omitted > 0
-            && let Some(first) = alerts.first()
+        if !omitted.is_empty()
+            && let Some(first) = alerts.first().cloned()
         {
-            // No alert of this group can end, so the number that start is limited.
-            let group = group_of(first);
-            let summary = first.summary_of_others(omitted);
-            let firing = tracker.firing().filter(|alert| group_of(alert) == group);
-            if firing.count() >= DESCRIBED_MAX {
-                alerts.retain(|alert| tracker.is_firing(&alert.key));
-            }
-            alerts.push(summary);
-            incomplete_groups.insert(group);
+            let group = group_of(&first);
+            let objects = limit_group(tracker, &group, &mut alerts, omitted, now_ms);
+            summaries
+                .entry(group)
+                .or_insert((first, BTreeSet::new()))
+                .1
+                .extend(objects);
         }
         changes.extend(
             alerts
@@ -141,6 +141,7 @@ fn compare(tracker: &mut Tracker, node: &Node, report: &Report, now_ms: u64) -> 
                 .filter_map(|alert| tracker.observe(alert, now_ms)),
         );
     }
+    changes.extend(tracker.summarize(summaries.into_values(), now_ms));
     let unconfirmed: BTreeSet<_> = report
         .unconfirmed()
         .map(|problem| {
@@ -152,13 +153,48 @@ fn compare(tracker: &mut Tracker, node: &Node, report: &Report, now_ms: u64) -> 
         })
         .collect();
     changes.extend(tracker.resolve(now_ms, |alert| {
-        let group = group_of(alert);
-        incomplete_groups.contains(&group) || unconfirmed.contains(&(group, alert.object.clone()))
+        unconfirmed.contains(&(group_of(alert), alert.object.clone()))
     }));
     changes
 }
 
-fn group_of(alert: &Alert) -> (String, Option<String>) {
+/// Removes the new alerts for which a group has no room, and keeps those of `omitted` objects from
+/// ending. Returns the objects that have no alert of their own.
+fn limit_group(
+    tracker: &mut Tracker,
+    group: &Group,
+    alerts: &mut Vec<Alert>,
+    omitted: &[String],
+    now_ms: u64,
+) -> BTreeSet<String> {
+    let omitted: BTreeSet<_> = omitted.iter().map(|name| shorten_object(name)).collect();
+    let mut others = omitted.clone();
+    let mut room = DESCRIBED_MAX;
+    for entry in tracker.entries.values_mut() {
+        let alert = &entry.alert;
+        if alert.is_firing() && !alert.is_summary() && group_of(alert) == *group {
+            room = room.saturating_sub(1);
+            if omitted.contains(&alert.object) {
+                others.remove(&alert.object);
+                entry.held_until_ms = now_ms + ABSENCE_MS;
+            }
+        }
+    }
+    alerts.retain(|alert| {
+        if tracker.is_firing(&alert.key) {
+            return true;
+        }
+        if room == 0 {
+            others.insert(alert.object.clone());
+            return false;
+        }
+        room -= 1;
+        true
+    });
+    others
+}
+
+fn group_of(alert: &Alert) -> Group {
     (alert.kind.clone(), alert.vhost.clone())
 }
 

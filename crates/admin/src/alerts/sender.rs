@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::alert::Alert;
 use super::feeds::Feed;
+use super::refusals::{Filter, Refusals};
 use super::silences::Silences;
 use super::webhook::{self, Failure};
 use super::{Alerts, chat};
@@ -42,10 +43,23 @@ pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor
     let mut bytes_max = BATCH_BYTES_MAX;
     let mut failures = 0_u32;
     let mut turn = 0_usize;
+    let mut refusals = Refusals::default();
+    let mut is_retry = false;
     loop {
-        let batch = Batch::collect(alerts, &Silences::read(node), bytes_max, turn);
+        // Requests with refused alerts alternate with requests for the others.
+        is_retry = !is_retry && !refusals.is_empty();
+        let filter = refusals.filter(is_retry);
+        let batch = Batch::collect(alerts, &Silences::read(node), &filter, bytes_max, turn);
+        drop(filter);
         let body = if batch.alerts.is_empty() {
+            if is_retry {
+                refusals.record_empty_retry();
+                continue;
+            }
             bytes_max = BATCH_BYTES_MAX;
+            if !refusals.is_empty() {
+                continue;
+            }
             let woken = alerts.sender_wakeup.notified();
             if heartbeat.is_zero() {
                 woken.await;
@@ -70,25 +84,43 @@ pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor
             } = failure
             {
                 pause = pause.max(retry_after);
+                if may_concern_one_alert(status, is_retry || bytes_max == BATCH_BYTES_MIN) {
+                    refusals.record_refusal(&batch.alerts, is_retry);
+                }
                 // Some receivers refuse a large body with 400.
-                if matches!(
-                    status,
-                    StatusCode::PAYLOAD_TOO_LARGE | StatusCode::BAD_REQUEST
-                ) {
+                if !is_retry
+                    && matches!(
+                        status,
+                        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::BAD_REQUEST
+                    )
+                {
                     bytes_max = (batch.bytes / 2).max(BATCH_BYTES_MIN);
                 }
             }
         } else {
             failures = 0;
+            if is_retry {
+                refusals.record_accepted_retry(&batch.alerts);
+            }
             doctor.set_delivery_finding(None);
             heartbeat_at = Instant::now() + heartbeat;
             batch.confirm(alerts);
         }
-        turn = turn.wrapping_add(1);
+        turn = turn.wrapping_add((!is_retry).into());
         // A heartbeat must not delay an alert.
         if !batch.alerts.is_empty() || failures > 0 {
             sleep(pause.max(pace.pause_after(Instant::now()))).await;
         }
+    }
+}
+
+/// Whether the receiver might accept the request without one of its alerts. A request that is too
+/// large is first reduced in size.
+fn may_concern_one_alert(status: StatusCode, is_reduced: bool) -> bool {
+    match status.as_u16() {
+        401 | 404 | 408 | 429 => false,
+        413 => is_reduced,
+        code => (400..=500).contains(&code),
     }
 }
 
@@ -117,14 +149,20 @@ fn report(doctor: &Doctor, failure: &Failure, failures: u32) {
 struct Batch {
     alerts: Vec<Alert>,
     bytes: usize,
-    /// The feeds, each with the number of changes that the batch has from the front of its queue.
-    feeds: Vec<(Arc<Feed>, usize)>,
+    /// The feeds, each with the ascending indexes in its queue of the changes that the batch has.
+    feeds: Vec<(Arc<Feed>, Vec<usize>)>,
 }
 
 impl Batch {
     /// Takes from the findings and from each feed in turn, so that a storm in one of them does not
     /// delay the others. `turn` selects the first feed.
-    fn collect(alerts: &Alerts, silences: &Silences, bytes_max: usize, turn: usize) -> Self {
+    fn collect(
+        alerts: &Alerts,
+        silences: &Silences,
+        filter: &Filter<'_>,
+        bytes_max: usize,
+        turn: usize,
+    ) -> Self {
         let mut findings = alerts.tracker.lock().pending(silences).into_iter();
         let all_feeds = alerts.feeds.lock().clone();
         let mut feeds = Vec::new();
@@ -133,24 +171,31 @@ impl Batch {
             state.remove_silenced(silences);
             // A change that is queued after this check could be silenced, so it is not taken.
             if !state.queue.is_empty() {
-                feeds.push((feed, 0..state.queue.len()));
+                feeds.push((feed, 0..state.queue.len(), Vec::new()));
             }
         }
         let first = turn.checked_rem(feeds.len()).unwrap_or(0);
         feeds.rotate_left(first);
 
         let mut batch = Self::default();
-        while batch.bytes < bytes_max {
+        let has_room =
+            |batch: &Self| batch.bytes < bytes_max && batch.alerts.len() < filter.count_max;
+        while has_room(&batch) {
             let count_before = batch.alerts.len();
-            if let Some(alert) = findings.next() {
+            if let Some(alert) = findings.find(|alert| filter.accepts(alert)) {
                 batch.push(alert);
             }
-            for (feed, remaining) in &mut feeds {
-                if batch.bytes < bytes_max
+            for (feed, remaining, taken) in &mut feeds {
+                let state = feed.state.lock();
+                while has_room(&batch)
                     && let Some(index) = remaining.next()
-                    && let Some((_, alert)) = feed.state.lock().queue.get(index)
+                    && let Some((_, alert)) = state.queue.get(index)
                 {
-                    batch.push(alert.clone());
+                    if filter.accepts(alert) {
+                        batch.push(alert.clone());
+                        taken.push(index);
+                        break;
+                    }
                 }
             }
             if batch.alerts.len() == count_before {
@@ -159,7 +204,7 @@ impl Batch {
         }
         let feeds = feeds
             .into_iter()
-            .map(|(feed, remaining)| (Arc::clone(feed), remaining.start))
+            .map(|(feed, _, taken)| (Arc::clone(feed), taken))
             .collect();
         Self { feeds, ..batch }
     }
@@ -170,8 +215,11 @@ impl Batch {
     }
 
     fn confirm(&self, alerts: &Alerts) {
-        for (feed, count) in &self.feeds {
-            feed.state.lock().queue.drain(..*count);
+        for (feed, taken) in &self.feeds {
+            let mut state = feed.state.lock();
+            for index in taken.iter().rev() {
+                state.queue.remove(*index);
+            }
         }
         let mut tracker = alerts.tracker.lock();
         for alert in &self.alerts {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an alert ends only when its absence is known. The tracker has no I/O and no clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,13 +11,15 @@ use super::key::Key;
 use super::silences::Silences;
 
 /// How long a finding must be absent before its alert ends. This spans two examinations.
-const ABSENCE_MS: u64 = 8000;
+pub(super) const ABSENCE_MS: u64 = 8000;
 /// The most alerts that have ended before their start was delivered.
 const UNDELIVERED_MAX: usize = 1000;
 
 #[derive(Default)]
 pub(super) struct Tracker {
     pub(super) entries: BTreeMap<Key, Entry>,
+    /// The objects of each summary in the last report, the newest first.
+    summarized: BTreeMap<Key, Vec<String>>,
 }
 
 /// An alert and its delivery, as the catalog stores it.
@@ -68,6 +70,32 @@ impl Tracker {
         };
         self.entries.insert(entry.alert.key.clone(), entry);
         news
+    }
+
+    /// Records the objects that have no alert of their own, each set with an alert of its kind.
+    /// Returns the summaries that start, become serious or have a new object.
+    pub(super) fn summarize(
+        &mut self,
+        groups: impl Iterator<Item = (Alert, BTreeSet<String>)>,
+        now_ms: u64,
+    ) -> Vec<Alert> {
+        let mut previous = std::mem::take(&mut self.summarized);
+        let mut changes = Vec::new();
+        for (example, mut objects) in groups.filter(|(_, objects)| !objects.is_empty()) {
+            let key = example.summary_of_others(&[]).key;
+            let mut known = previous.remove(&key).unwrap_or_default();
+            known.retain(|object| objects.remove(object));
+            let has_new_object = !objects.is_empty();
+            let objects: Vec<_> = objects.into_iter().chain(known).collect();
+            let mut change = self.observe(example.summary_of_others(&objects), now_ms);
+            if has_new_object && let Some(entry) = self.entries.get_mut(&key) {
+                entry.delivered = None;
+                change = Some(entry.alert.clone());
+            }
+            changes.extend(change);
+            self.summarized.insert(key, objects);
+        }
+        changes
     }
 
     /// Ends and returns the alerts that have not been observed for long enough.
@@ -127,11 +155,13 @@ impl Tracker {
         pending
     }
 
-    /// Records a delivery, unless the alert has started again during the request.
+    /// Records a delivery, unless the alert has started again during the request, or is a summary
+    /// that has changed.
     pub(super) fn confirm(&mut self, sent: &Alert) {
         if let Some(entry) = self.entries.get_mut(&sent.key)
             && entry.alert.since == sent.since
             && entry.alert.severity == sent.severity
+            && (!sent.is_summary() || entry.alert.text == sent.text)
         {
             entry.delivered = Some(sent.status);
         }

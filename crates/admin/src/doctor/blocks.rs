@@ -91,6 +91,8 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     };
     Finding {
         object_type,
+        client_id: (blocked.cause.kind == BacklogKind::Session)
+            .then(|| text_of(blocked.cause.name.as_bytes())),
         ..Finding::new(Kind::PublishersBlocked, &object, text, fix).serious_if(true)
     }
 }

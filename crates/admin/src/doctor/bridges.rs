@@ -19,7 +19,8 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
         let fix = "To forward them, give a bridge this `local_clientid` and restart the node. To \
                    discard them, run `menzil ctl delete_mqtt_session`.";
         let name = text_of(&session.client_id);
-        let finding = Finding::new(Kind::LinkFailing, &name, text, fix.to_owned());
+        let mut finding = Finding::new(Kind::LinkFailing, &name, text, fix.to_owned());
+        finding.client_id = Some(name);
         report.add(host.audience(), finding);
     }
 }

@@ -45,9 +45,12 @@ pub(super) fn examine(
         let tracker = ProgressTracker::with_sample(previous_tracker, &progress, host.now);
         trackers.insert(progress.id, tracker);
         if progress.is_suspended {
-            report.add_lazily(Kind::SuspendedConsumer, host.audience(), || {
-                describe_suspended(host, &consumer, &progress)
-            });
+            report.add_lazily(
+                Kind::SuspendedConsumer,
+                host.audience(),
+                consumer.queue.as_bytes(),
+                || describe_suspended(host, &consumer, &progress),
+            );
             suspended_queues.push(consumer.queue);
             continue;
         }
@@ -65,9 +68,9 @@ pub(super) fn examine(
     }
 
     for (connection, count) in host.shard.inspect(Shard::suspended_connections) {
-        report.add_lazily(Kind::SuspendedConsumer, host.audience(), || {
-            describe_suspended_connection(host, connection, count)
-        });
+        if let Some(finding) = describe_suspended_connection(host, connection, count) {
+            report.add(host.audience(), finding);
+        }
     }
 
     // Each finding describes the consumer that has been stuck longest, and counts the others.
@@ -82,7 +85,12 @@ pub(super) fn examine(
     queues.sort_unstable_by_key(|(worst, _)| sort_key(worst));
     for (worst, others) in &queues {
         let describe = || describe(host, worst, *others);
-        report.add_lazily(Kind::StuckConsumer, host.audience(), describe);
+        report.add_lazily(
+            Kind::StuckConsumer,
+            host.audience(),
+            worst.consumer.queue.as_bytes(),
+            describe,
+        );
     }
     let names = queues.into_iter().map(|(worst, _)| worst.consumer.queue);
     (trackers, names.chain(suspended_queues).collect())
@@ -173,7 +181,9 @@ fn describe_suspended_connection(host: &Host<'_>, id: ConnectionId, count: u64) 
         format_count(count, "unacknowledged message"),
     );
     let fix = "Make the application acknowledge its messages.".to_owned();
+    let is_mqtt = connection.protocol().contains("MQTT");
     Some(Finding {
+        client_id: is_mqtt.then(|| connection.client_name()).flatten(),
         connection: Some(connection.name()),
         ..Finding::new(Kind::SuspendedConsumer, &connection.name(), text, fix)
     })

@@ -49,7 +49,12 @@ impl DiscardCheck {
         for (key, burst) in bursts {
             let audience = Audience::VirtualHost(key.virtual_host.clone());
             let describe = || Some(describe(node, key, burst, now));
-            report.add_lazily(finding_kind(key.reason), audience, describe);
+            report.add_lazily(
+                finding_kind(key.reason),
+                audience,
+                source_name(key),
+                describe,
+            );
         }
     }
 }
@@ -79,19 +84,26 @@ fn is_serious(reason: Reason) -> bool {
     )
 }
 
+fn source_name(key: &DiscardKey) -> &[u8] {
+    match &key.source {
+        Source::Session(client_id) => client_id,
+        Source::Queue(name) | Source::Exchange(name) => name.as_bytes(),
+        Source::Topic(topic) => topic,
+        Source::Collection(name) => name.as_bytes(),
+        Source::Others => key.virtual_host.as_bytes(),
+    }
+}
+
 fn describe(node: &Node, key: &DiscardKey, burst: &EventBurst, now: u64) -> Finding {
     let (cause, setting) = key.reason.describe();
-    let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
-        Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
-        Source::Queue(queue) => ("Queue", ObjectType::Queue, queue.as_bytes()),
-        Source::Exchange(exchange) => ("Exchange", ObjectType::Exchange, exchange.as_bytes()),
-        Source::Topic(topic) => ("Topic", ObjectType::Node, topic),
-        Source::Collection(name) => ("Collection", ObjectType::Node, name.as_bytes()),
-        Source::Others => (
-            "Virtual host",
-            ObjectType::Node,
-            key.virtual_host.as_bytes(),
-        ),
+    let name = source_name(key);
+    let (noun, object_type) = match &key.source {
+        Source::Session(_) => ("MQTT session", ObjectType::MqttSession),
+        Source::Queue(_) => ("Queue", ObjectType::Queue),
+        Source::Exchange(_) => ("Exchange", ObjectType::Exchange),
+        Source::Topic(_) => ("Topic", ObjectType::Node),
+        Source::Collection(_) => ("Collection", ObjectType::Node),
+        Source::Others => ("Virtual host", ObjectType::Node),
     };
     let text = format!(
         "{noun} {} dropped {} {}: {cause}.",

@@ -15,18 +15,30 @@ use super::words::{format_count, quoted, shell_quote, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     for id in host.shard.inspect(Shard::protected_queues) {
-        // An ID belongs either to a queue or to an MQTT session.
-        report.add_lazily(Kind::OnHold, host.audience(), || {
+        let Some(name) = host.shard.inspect(|shard| name_if_unused(shard, id)) else {
+            continue;
+        };
+        report.add_lazily(Kind::OnHold, host.audience(), name.as_bytes(), || {
             queue_finding(host, id).or_else(|| session_finding(host, id))
         });
     }
 }
 
+/// An ID belongs either to a queue or to an MQTT session.
+fn name_if_unused(shard: &Shard, id: QueueId) -> Option<String> {
+    if let Some(client) = shard.session_client(id) {
+        let session = shard.view_session(&client.client_id)?;
+        return session
+            .connection
+            .is_none()
+            .then(|| text_of(&session.client_id));
+    }
+    let queue = shard.view_queue_by_id(id)?;
+    (queue.consumers == 0).then(|| text_of(queue.definition.name.as_bytes()))
+}
+
 fn queue_finding(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     let queue = host.shard.inspect(|shard| shard.view_queue_by_id(id))?;
-    if queue.consumers > 0 {
-        return None;
-    }
     let name = &queue.definition.name;
     if !queue.is_on_hold {
         return Some(overdue_queue_finding(host, name));
@@ -69,9 +81,6 @@ fn session_finding(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     let session = host
         .shard
         .inspect(|shard| shard.view_session(&shard.session_client(id)?.client_id))?;
-    if session.connection.is_some() {
-        return None;
-    }
     let shared = match host
         .shard
         .inspect(|shard| shard.shared_backlog_of(&session.client_id))

@@ -147,9 +147,12 @@ impl QueueCheck {
         self.thresholds.examine(host, report);
         self.paused.sort_by_key(|queue| Reverse(queue.ready));
         for queue in std::mem::take(&mut self.paused) {
-            report.add_lazily(Kind::QueuePaused, host.audience(), || {
-                Some(controls::pause_finding(host, &queue))
-            });
+            report.add_lazily(
+                Kind::QueuePaused,
+                host.audience(),
+                queue.definition.name.as_bytes(),
+                || Some(controls::pause_finding(host, &queue)),
+            );
         }
         let mut suspects = std::mem::take(&mut self.suspects);
         suspects.retain(|(queue, _)| !causes.capture_queues.contains(&queue.definition.id));
@@ -171,9 +174,12 @@ impl QueueCheck {
                 inspects_topology: index < INSPECTED_MAX,
             };
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
-                report.add_lazily(Kind::GrowingBacklog, host.audience(), || {
-                    suspect.backlog_finding()
-                });
+                report.add_lazily(
+                    Kind::GrowingBacklog,
+                    host.audience(),
+                    queue.definition.name.as_bytes(),
+                    || suspect.backlog_finding(),
+                );
             }
             let limit = suspect
                 .partial_routing_finding()

@@ -55,21 +55,25 @@ pub(super) enum Audience {
 #[derive(Default)]
 struct Group {
     findings: Vec<Finding>,
-    omitted: u64,
+    /// The object of each finding beyond [`DESCRIBED_MAX`].
+    omitted: Vec<String>,
 }
 
 impl Report {
-    /// Adds the finding that `describe` builds. Once [`DESCRIBED_MAX`] is reached, further findings
-    /// are counted but not built, so callers add the worst findings first. `describe` returns
+    /// Adds the finding that `describe` builds. Once [`DESCRIBED_MAX`] is reached, only its
+    /// `object` is recorded, so callers add the worst findings first. `describe` returns
     /// `None` if the object is gone or turns out to be healthy.
     pub(super) fn add_lazily(
         &mut self,
         kind: Kind,
         audience: Audience,
+        object: &[u8],
         describe: impl FnOnce() -> Option<Finding>,
     ) {
         match self.groups.get_mut(&(kind, audience.clone())) {
-            Some(group) if group.findings.len() >= DESCRIBED_MAX => group.omitted += 1,
+            Some(group) if group.findings.len() >= DESCRIBED_MAX => {
+                group.omitted.push(text_of(object));
+            }
             _ => {
                 if let Some(finding) = describe() {
                     self.add(audience, finding);
@@ -86,7 +90,7 @@ impl Report {
         if group.findings.len() < DESCRIBED_MAX {
             group.findings.push(finding);
         } else {
-            group.omitted += 1;
+            group.omitted.push(finding.object);
         }
     }
 
@@ -107,12 +111,12 @@ impl Report {
         self.unconfirmed.iter()
     }
 
-    /// The findings of each kind and virtual host, with the number of those that were not built.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = (&[Finding], u64)> {
+    /// The findings of each kind and virtual host, with the objects of those that were not built.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = (&[Finding], &[String])> {
         self.groups
             .iter()
             .filter(|((_, audience), _)| *audience != Audience::OtherUsers)
-            .map(|(_, group)| (group.findings.as_slice(), group.omitted))
+            .map(|(_, group)| (group.findings.as_slice(), group.omitted.as_slice()))
     }
 
     /// The findings for a user who sees the virtual hosts that `can_see_vhost` accepts.
@@ -131,7 +135,7 @@ impl Report {
             if is_visible {
                 let (visible, omitted) = kinds.entry(*kind).or_default();
                 visible.extend(&group.findings);
-                *omitted += group.omitted;
+                *omitted += group.omitted.len() as u64;
             }
         }
 

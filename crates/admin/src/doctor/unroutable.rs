@@ -80,7 +80,8 @@ impl UnroutableCheck {
                     0
                 };
                 let describe = || describe(host, &exchange.exchange, key, losses, unlisted_keys);
-                report.add_lazily(Kind::SilentLoss, host.audience(), describe);
+                let name = exchange_name(&exchange.exchange);
+                report.add_lazily(Kind::SilentLoss, host.audience(), name.as_bytes(), describe);
             }
             self.losses.insert(exchange.exchange, keys);
         }

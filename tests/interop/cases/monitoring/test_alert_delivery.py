@@ -41,6 +41,32 @@ def test_findings_beyond_the_tenth_start_and_end(node, receiver):
     assert PAUSED not in listed(api)
 
 
+def test_beyond_a_hundred_alerts_new_objects_are_named_and_ends_are_sent(node, receiver):
+    api = node(alert_url=receiver.url).api()
+    queues = [{"name": f"q{number}", "durable": True, "auto_delete": False, "arguments": {}} for number in range(115)]
+    api.post("definitions/%2F", {"queues": queues})
+    api.put("policies/%2F/all", {"pattern": "", "definition": {"alert-min-consumers": 1, "alert-after": 0}})
+    summary = receiver.wait("vhost:/:other:other-objects")["key"]
+    deleted = receiver.wait("vhost:/:queue")["object"]
+    api.delete(f"queues/%2F/{deleted}")
+    api.put("queues/%2F/billing", {"durable": True})
+    until(lambda: "billing" in receiver.wait(summary)["text"], pause=0.2)
+    assert "billing" not in listed(add_user(api, "management"))[summary]["text"]
+    receiver.wait("vhost:/:queue", "resolved")
+    assert {alert["object"] for alert in receiver.alerts("vhost:/:queue", "resolved")} == {deleted}
+
+
+def test_a_refused_alert_is_kept_and_blocks_no_others(node, receiver):
+    receiver.status = lambda request: 422 if b"cold/bad" in request.body else 200
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    for device in "bad", "good":
+        send_reading(api, device, 12)
+    receiver.wait(f"{WARM}good")
+    receiver.status = lambda _: 200
+    receiver.wait(f"{WARM}bad")
+
+
 @clears("alert_delivery")
 def test_a_failing_receiver_is_reported_and_misses_nothing_across_a_kill(node, receiver):
     receiver.status = lambda _: response(307, "Location: /elsewhere")
@@ -169,7 +195,10 @@ def test_the_alert_of_a_session_is_short_and_needs_the_monitoring_tag(node, rece
     for _ in range(4):
         broker.api().request("POST", "mqtt/publish/%2F", {"topic": "cold/a", "payload": "", "qos": 1})
     key = receiver.wait("vhost:/:mqtt_session")["key"]
-    assert [key in listed(add_user(broker.api(), tags)) for tags in ("monitoring", "management")] == [True, False]
+    users = [add_user(broker.api(), tags) for tags in ("monitoring", "management")]
+    assert [key in listed(user) for user in users] == [True, False]
+    assert ["x" * 20 in str(user.get("doctor")) for user in users] == [True, False]
+    assert "mqtt_session_drops" in str(users[1].get("doctor"))
 
 
 def test_a_silence_withholds_an_end_only_with_its_start(node, receiver):

@@ -90,9 +90,12 @@ impl OldMessageCheck {
         }
         self.queues.sort_unstable_by_key(|queue| queue.oldest);
         for queue in &self.queues {
-            report.add_lazily(Kind::OldMessages, host.audience(), || {
-                Some(queue.finding(host, self.now_ms))
-            });
+            report.add_lazily(
+                Kind::OldMessages,
+                host.audience(),
+                queue.name.as_bytes(),
+                || Some(queue.finding(host, self.now_ms)),
+            );
         }
     }
 

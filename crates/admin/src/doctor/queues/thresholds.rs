@@ -96,10 +96,15 @@ impl ThresholdCheck {
             (Reverse(breach.value.abs_diff(breach.threshold)), *id)
         });
         for ((id, measure), breach) in due {
-            report.add_lazily(measure.kind(), host.audience(), || {
-                let queue = host.shard.inspect(|shard| shard.view_queue_by_id(*id))?;
-                Some(breach.finding(host, &queue))
-            });
+            report.add_lazily(
+                measure.kind(),
+                host.audience(),
+                breach.queue.as_bytes(),
+                || {
+                    let queue = host.shard.inspect(|shard| shard.view_queue_by_id(*id))?;
+                    Some(breach.finding(host, &queue))
+                },
+            );
         }
     }
 }

@@ -7,8 +7,9 @@ use menzil_node::auth::users::Tag;
 use crate::alerts::access::Access;
 #[cfg(test)]
 use crate::doctor::Diagnosis;
-use crate::finding::{Finding, KINDS_WITH_DEVICES, redacted_text};
+use crate::finding::{Finding, KINDS_WITH_DEVICES, ObjectType, redacted_text};
 use crate::http::access::topics::may_use_routing_key;
+use crate::http::mqtt::mqtt_sessions::session_access;
 use crate::http::prelude::*;
 
 /// Lists current problems, each with its fix.
@@ -40,6 +41,9 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
         let access = Access::new(&admin.node, &caller.identity);
         for finding in &mut diagnosis.findings {
             redact(&access, finding);
+            if !is_monitor && names_foreign_session(&admin.node, &caller, finding) {
+                redact_session(finding);
+            }
         }
         ok(&diagnosis)
     })
@@ -54,6 +58,35 @@ fn redact(access: &Access, finding: &mut Finding) {
     {
         finding.text = redacted_text(&finding.object);
     }
+}
+
+/// Whether a finding names an MQTT session that `/api/mqtt/sessions` does not show to the caller.
+fn names_foreign_session(node: &Node, caller: &Caller, finding: &Finding) -> bool {
+    let may_see = session_access(node, caller, Tag::Monitoring);
+    let is_foreign = |client_id: &String| {
+        finding
+            .vhost
+            .as_ref()
+            .and_then(|vhost| node.shards.get(vhost.as_bytes()))
+            .and_then(|shard| shard.inspect(|shard| shard.view_session(client_id.as_bytes())))
+            .is_none_or(|session| !may_see(&session))
+    };
+    (finding.object_type == ObjectType::MqttSession && is_foreign(&finding.object))
+        || finding.client_id.as_ref().is_some_and(is_foreign)
+}
+
+/// The finding itself stays, because its problem can affect the caller, as blocked publishers do.
+fn redact_session(finding: &mut Finding) {
+    if !matches!(
+        finding.object_type,
+        ObjectType::Queue | ObjectType::Exchange
+    ) {
+        finding.object_type = ObjectType::Node;
+        finding.object = finding.vhost.clone().unwrap_or_default();
+    }
+    finding.connection = None;
+    finding.text = "This problem concerns an MQTT session that you may not list.".into();
+    finding.fix = "Ask a user with the `monitoring` tag to run `menzil doctor`.".into();
 }
 
 /// Returns whether the user's topic permissions allow the routing key that a finding names, if any.
