@@ -14,6 +14,7 @@ use menzil_node::inspection::peek::{self, PeekedItem};
 
 use crate::Ingest;
 use crate::cluster::not_leader;
+use crate::large_reads::Permit;
 use crate::rules::{Entry, Rules};
 
 /// The most entries that one read takes from a backlog.
@@ -58,11 +59,13 @@ pub(crate) struct Batch {
     pub(crate) last: Sequence,
     /// Whether the backlog has entries after `last`.
     pub(crate) has_more: bool,
+    /// One for each message that exceeds the size of a read.
+    permits: Vec<Permit>,
 }
 
 impl Batch {
     /// Reads the entries that follow `after`, for a sink that is at `cursor`. Returns `None` if
-    /// there are none.
+    /// there are none, or if a large message must wait for the writer's next turn.
     pub(crate) fn read(
         ingest: &Ingest,
         shard: &ShardDriver,
@@ -79,6 +82,7 @@ impl Batch {
             cursor,
             last: after,
             has_more: true,
+            permits: Vec::new(),
         };
         let reads = if rules.has_series() {
             SERIES_READS_MAX
@@ -86,16 +90,34 @@ impl Batch {
             1
         };
         for _ in 0..reads {
-            if batch.has_more && !batch.is_full() {
-                batch.extend(
-                    ingest,
-                    shard,
-                    rules,
-                    peek_entries(shard, backlog, batch.last, read_bytes_max(ingest)),
-                )?;
+            if !batch.has_more || batch.is_full() {
+                break;
             }
+            let entries = peek_entries(shard, backlog, batch.last, read_bytes_max(ingest));
+            if !batch.reserve_memory(ingest, &entries) {
+                break;
+            }
+            batch.extend(ingest, shard, rules, entries)?;
         }
         Ok((batch.last != after).then_some(batch))
+    }
+
+    /// Returns whether the entries may be loaded now.
+    fn reserve_memory(&mut self, ingest: &Ingest, entries: &[PeekedEntry]) -> bool {
+        let bytes = entries.first().map_or(0, PeekedEntry::total_bytes);
+        if bytes <= read_bytes_max(ingest) {
+            return true;
+        }
+        // Only at the first read of its turn is the writer certain to hold no permit.
+        let may_wait = self.last == Sequence(0);
+        let Some(permit) = ingest
+            .large_reads
+            .acquire(bytes, shared_bytes(ingest), may_wait)
+        else {
+            return false;
+        };
+        self.permits.push(permit);
+        true
     }
 
     fn is_full(&self) -> bool {
@@ -182,10 +204,13 @@ fn unreadable_error(shard: &ShardDriver) -> Error {
     )
 }
 
+fn shared_bytes(ingest: &Ingest) -> u64 {
+    ingest.node.alarms.usage().memory_limit / WATERMARK_DIVISOR
+}
+
 fn read_bytes_max(ingest: &Ingest) -> u64 {
     let feeder_count = ingest.feeders.lock().len().max(1) as u64;
-    let shared_bytes = ingest.node.alarms.usage().memory_limit / WATERMARK_DIVISOR;
-    (shared_bytes / feeder_count).clamp(READ_BYTES_MIN, READ_BYTES_MAX)
+    (shared_bytes(ingest) / feeder_count).clamp(READ_BYTES_MIN, READ_BYTES_MAX)
 }
 
 /// Returns the entries after `after` that fit into one read, without removing them.

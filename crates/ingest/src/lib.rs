@@ -24,6 +24,7 @@ mod corrections;
 mod feeder;
 mod identity;
 mod lag;
+mod large_reads;
 mod monitor;
 mod series;
 mod writer;
@@ -73,6 +74,7 @@ pub struct Ingest {
     store: Store,
     /// The feeder of each virtual host. A feeder removes itself when it has nothing left to do.
     feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
+    large_reads: Arc<large_reads::LargeReads>,
     /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
@@ -119,6 +121,7 @@ impl Ingest {
             node: Arc::clone(node),
             store,
             feeders: Mutex::default(),
+            large_reads: Arc::default(),
             progress: Notify::new(),
             is_journal_open: RwLock::new(true),
             downtime: Mutex::default(),
