@@ -136,6 +136,28 @@ def test_an_early_response_neither_truncates_its_request_nor_is_missed(here):
     until(lambda: here.count("a") == 0 and here.count("dead") == 1)
 
 
+@pytest.mark.parametrize("status", [200, 413])
+def test_a_server_that_echoes_a_request_or_stops_reading_it_blocks_nothing(here, status):
+    here.declare("dead")
+    here.declare("a", DEAD_LETTERING)
+    part, count = b"x" * 50_000, 300
+    here.publish("a", [part * count])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(120)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)
+        shovel(here, f"http://127.0.0.1:{listener.getsockname()[1]}", dest_timeout=300)
+        with listener.accept()[0] as sock, sock.makefile("rb") as reader:
+            sock.settimeout(120)
+            while reader.readline().strip():
+                pass
+            sock.sendall(b"HTTP/1.1 %d Text\r\nContent-Length: %d\r\n\r\n" % (status, len(part) * count))
+            for _ in range(count if status == 200 else 0):
+                assert reader.read(len(part)) == part
+                sock.sendall(part)
+            until(lambda: here.count("a") == 0)
+    assert here.count("dead") == (status == 413)
+
+
 def test_unusual_headers_do_not_hide_a_status(here, receiver):
     here.declare("a")
     here.publish("a", [b"m"])

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::Request;
+use hyper::body::Body as _;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::http::response::Parts;
 use menzil_base::http_client::{HttpClient, RequestError};
@@ -15,10 +16,12 @@ use super::RequestFailure;
 use super::half_duplex::HalfDuplex;
 use crate::webhook::Webhook;
 
-/// The limit for the head of a response, and also for its body.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The limit for the head of a response, and the least limit for its body.
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const RESPONSE_HEADERS_MAX: usize = 500;
-/// The body is read only so that the connection can be reused.
+/// A longer request can still be in the socket when its response begins.
+const SHORT_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// After a short request, the body is read only so that the connection can be reused.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection may be idle and still be reused. Firewalls silently drop idle connections.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -66,6 +69,12 @@ impl Drop for Connection {
     }
 }
 
+/// A server can respond to a request piece by piece. Closing the connection before the end of that
+/// response would discard the rest of the request.
+pub(super) fn response_body_bytes_max(request_bytes: usize) -> usize {
+    RESPONSE_BYTES_MAX + 2 * request_bytes
+}
+
 /// Sends a request once, and returns the head of its response. It takes the connection from
 /// `reusable` or opens one, and leaves it there if another request can follow.
 pub(super) async fn send(
@@ -74,6 +83,7 @@ pub(super) async fn send(
     reusable: &mut Option<Connection>,
     request: Request<Full<Bytes>>,
 ) -> Result<Parts, RequestFailure> {
+    let request_bytes = usize::try_from(request.body().size_hint().lower()).unwrap_or(0);
     let idle = reusable.take();
     let exchange = async {
         let mut connection = Connection::reuse_or_open(idle, client, webhook)
@@ -91,8 +101,10 @@ pub(super) async fn send(
         .map_err(RequestFailure::temporary)?;
 
     let (head, body) = response.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect();
-    if matches!(timeout(BODY_TIMEOUT, body).await, Ok(Ok(_))) {
+    let body = Limited::new(body, response_body_bytes_max(request_bytes)).collect();
+    let may_be_reading = head.status.is_success() && request_bytes > SHORT_REQUEST_BYTES_MAX;
+    let body_timeout = if may_be_reading { limit } else { BODY_TIMEOUT };
+    if matches!(timeout(body_timeout, body).await, Ok(Ok(_))) {
         connection.idle_since = Instant::now();
         *reusable = Some(connection);
     }
