@@ -20,7 +20,10 @@ pub struct AlertState {
     /// The definitions, each with the number by which runs refer to it.
     pub(super) definitions: Vec<(u64, Definition)>,
     /// The documents up to this id need no evaluation.
-    pub(super) checked_id: u64,
+    pub(in crate::series) checked_id: u64,
+    /// The `checked_id` at the last change of the definitions. A repair evaluates from here.
+    #[serde(default)]
+    pub(super) defined_id: u64,
     /// The highest revision. The ids of runs and the numbers of definitions are revisions too.
     pub(super) revision: u64,
     /// The position of the last change in the feed.
@@ -132,6 +135,7 @@ impl AlertState {
 
     pub(super) fn define(&mut self, definitions: &[Definition]) {
         self.next_revision();
+        self.defined_id = self.checked_id;
         let earlier = std::mem::take(&mut self.definitions);
         for definition in definitions {
             let continued = earlier.iter().find(|(_, old)| definition.continues(old));

@@ -187,12 +187,25 @@ fn copy_series(
     new.execute_batch(&format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}"))?;
 
     let mut is_complete = copy_series_rows(damaged, new, &tables)?;
+    let mut lost = "rollups";
     for table in names::optional_series_tables(name) {
         let definitions = read_texts(damaged, select_definition, [&table]);
         for sql in &definitions {
             new.execute_batch(sql)?;
         }
-        is_complete &= definitions.is_empty() || copy_rows(damaged, new, &table, "")?;
+        if definitions.is_empty() || copy_rows(damaged, new, &table, "")? {
+            continue;
+        }
+        is_complete = false;
+        if table == names::series_table(name, "alerts") {
+            copy_rows(damaged, new, &table, "ORDER BY id DESC")?;
+            new.execute_batch(&format!(
+                "UPDATE {SERIES_STATE} SET details = json_replace(details, '$.alerts.checked_id', \
+                 coalesce(json_extract(details, '$.alerts.defined_id'), 0)) \
+                 {condition} AND json_valid(details)"
+            ))?;
+            lost = "excursions or rollups";
+        }
     }
     if is_complete {
         return Ok(Some(format!("collection {name}: its series were kept")));
@@ -204,7 +217,7 @@ fn copy_series(
         "UPDATE {SERIES_STATE} SET replay_id = max(replay_id, counted_id), counted_id = 0 {condition}"
     ))?;
     Ok(Some(format!(
-        "collection {name}: some rollups are lost; those whose documents remain are made again"
+        "collection {name}: some {lost} are lost; those whose documents remain are made again"
     )))
 }
 
