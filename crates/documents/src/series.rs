@@ -198,7 +198,13 @@ impl<'a> Series<'a> {
     pub fn backfill(self, until: u64) -> Result<(State, SkippedReadings), Error> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
-            let until = until.min(tables.db.cursor(self.name)?.last_id);
+            let mut until = until.min(tables.db.cursor(self.name)?.last_id);
+            // Alerts compare new readings with the rollups, which must first have the earlier ones.
+            if let Some(alerts) = before.alerts()
+                && alerts.checked_id > before.counted_id
+            {
+                until = until.min(alerts.checked_id);
+            }
             let mut aggregator = Aggregator::new(before.clone());
             let mut bytes = 0;
             for _ in 0..BACKFILL_PAGES_MAX {
