@@ -16,6 +16,7 @@ mod definition;
 mod evaluation;
 mod neighbours;
 mod query;
+mod restore;
 mod run;
 mod silence;
 mod state;

@@ -57,6 +57,8 @@ pub(super) struct History<'a> {
     no_rules: Rules,
     /// The last correction that the snapshot includes.
     correction: Option<&'a Run>,
+    /// The index of the shard's last record when the snapshot began.
+    snapshot_index: u64,
     /// The id and the arrival time of the last document that was stored at the restore point.
     stored_id: u64,
     stored_at_ms: u64,
@@ -137,6 +139,7 @@ impl<'a> History<'a> {
             pending: pending.map(|change| parse(&change.rules)),
             no_rules: parse(&[]),
             correction: snapshot.and_then(|snapshot| snapshot.correction.as_deref()),
+            snapshot_index: snapshot.map_or(0, |snapshot| snapshot.began),
             stored_id: snapshot.map_or(0, |snapshot| snapshot.last_id),
             stored_at_ms: 0,
             waiting_documents: 0,
@@ -257,6 +260,11 @@ impl<'a> History<'a> {
                 if ended.is_none_or(Rules::deletes_documents) || rules.deletes_documents() {
                     series.repeat_deletions(&record.applied.progress)?;
                 }
+                if record.index > self.snapshot_index {
+                    let last_id = record.applied.progress.last_id();
+                    let now = record.applied.time_ms.cast_signed();
+                    series.repeat_alerts(&rules.alerts(), last_id, now)?;
+                }
             }
             count += 1;
             let is_after_last_document = record.applied.sequence >= self.writer.stored_sequence;
@@ -284,6 +292,7 @@ impl<'a> History<'a> {
         if let Some(settings) = rules.series_settings() {
             series.configure(&settings)?;
             series.define_alerts(&rules.alerts(), 0, time_ms.cast_signed())?;
+            series.repeat_ends_of_silences(self.stored_id)?;
             series.count_all(self.stored_id, cutoffs)?;
         } else if series.state()?.is_some() {
             while series.trim_rollups(cutoffs)? > 0 {}

@@ -1,8 +1,10 @@
 """Alerts on readings, on one node with each sink."""
 
+import contextlib
 import datetime
 import json
 import signal
+import sqlite3
 import time
 import zoneinfo
 
@@ -12,12 +14,14 @@ from command_line import menzil
 from management import message, path
 from mqtt_node import node  # noqa: F401
 from support.alert_receiver import COLLECTION, listed, receiver  # noqa: F401
-from support.collection_files import checkpoint, positions, restore
+from support.collection_files import FILE, checkpoint, overwrite, positions, restore
+from support.corrections import DELETE, DELETE_SERIES, REBUILD, correct
 from support.doctor_repairs import clears
 from support.excursions import RULE, WARM, at, by_minute, excursions, reading
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.polling import until
 from support.series import AT, HOUR, MINUTE, documents, send
+from test_backup import following
 
 DEAD = {"name": "dead", "silent_seconds": 3}
 
@@ -206,6 +210,67 @@ def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):
     assert excursions(own.api()) == earlier
     send(own, by_minute("a", [4, 9, 9], first=25))
     assert excursions(own.api()) == later
+
+
+def test_a_restore_repeats_changes_of_alerts_and_corrections(node, tmp_path):
+    def store(*readings):
+        send(own, readings)
+        documents(own.api())
+
+    def history():
+        """The time of a withdrawal is not exact."""
+        return [(topic, began, topic == "cold/retired" or end, peak)
+                for topic, began, end, peak in excursions(own.api())]
+
+    own = start(node, series=False, alerts=[])
+    api = own.api()
+    store(*by_minute("earlier", [9, 9, 4]))
+    with following(own, tmp_path / "backup") as backup:
+        api.put("ingest-rules/%2F/readings", RULE)
+        until(lambda: api.request("GET", f"{AT}/excursions").json.get("alerts"))
+        store(*by_minute("retired", [9, 9]), *by_minute("split", [20, *[9] * 11, 4]))
+        store(*by_minute("peak", [9, 12, 99, 9]))
+        correct(api, DELETE_SERIES, {"topic": "cold/retired"})
+        store(*by_minute("retired", [10, 10], first=60))
+        correct(api, REBUILD)
+        store(reading("split", at(22), 4))
+        correct(api, DELETE, {"filter": {"celsius": 99}})
+        until(lambda: ("cold/peak", at(0), None, 12) in history())
+        api.put("ingest-rules/%2F/readings", RULE | {"max_documents": 1})
+        until(lambda: api.get("collections/%2F")[0]["count"] == 1)
+        expected = history()
+        own.stop()
+        backup.wait(120)
+    restore(own, tmp_path / "backup", "restored")
+    assert history() == expected and len(expected) == 5
+
+
+def test_a_restore_ends_a_silence_at_the_first_reading(node, tmp_path):
+    own = start(node, alerts=[DEAD | {"silent_seconds": 1}])
+    send(own, by_minute("a", [4]))
+    until(lambda: excursions(own.api(), "dead"))
+    with following(own, tmp_path / "backup") as backup:
+        for minute in 5, 10, 15:
+            send(own, [reading("a", at(minute), 4)])
+            stored = documents(own.api())
+        own.stop()
+        backup.wait(120)
+    restore(own, tmp_path / "backup", "restored")
+    assert until(lambda: excursions(own.api(), "dead")[0][2]) == stored[1]["_id"] // 1000
+
+
+def test_a_repair_finds_lost_excursions_again(node):
+    own = start(node)
+    send(own, by_minute("a", [9, 10, 4, 9, 12]))
+    expected = excursions(own.api())
+    own.stop()
+    with contextlib.closing(sqlite3.connect(own.data / FILE)) as db:
+        [(offset,)] = db.execute("select (rootpage - 1) * page_size from sqlite_master, pragma_page_size "
+                                 "where name = '_alerts_readings'")
+    overwrite(own.data / FILE, offset, b"U" * 100)
+    said = menzil("journal", "repair", own.data)
+    own.start()
+    assert excursions(own.api()) == expected and "excursions" in said
 
 
 @clears("alert_field_missing")

@@ -56,7 +56,7 @@ impl Series<'_> {
     }
 }
 
-fn end_runs(
+pub(super) fn end_runs(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
     runs: &mut [Run],
@@ -177,7 +177,7 @@ fn arrival_from_row(row: &dyn Record) -> Result<Arrival, Error> {
     })
 }
 
-fn to_reading(Arrival { id, time }: Arrival) -> Reading {
+pub(super) fn to_reading(Arrival { id, time }: Arrival) -> Reading {
     Reading {
         value: 0.0,
         time,
