@@ -63,10 +63,24 @@ impl Ingest {
     ) -> Result<Changes, Error> {
         let sink = self.sink(shard)?;
         let changes = Series::new(sink.database()?, name).alert_changes(after, limit)?;
-        if let Some(leader) = self.leader(shard)?.filter(|leader| leader.has_copies()) {
-            // The next leader must know of a delivered start, so that it reports the end.
+        if let Some(leader) = self.leader(shard)?.filter(|leader| leader.has_copies())
+            && let Some(last) = changes.changes.last()
+        {
+            // The next leader must know of a delivered start, so that it reports the end. It finds
+            // other excursions again in the documents, so only a silence waits beyond the timeout.
+            let silence = changes
+                .changes
+                .iter()
+                .rfind(|change| change.is_firing && change.excursion.silent_seconds.is_some());
             leader.notify_changed(name);
-            leader.wait_until_sent(name);
+            if !leader.wait_for_alerts(name, last.position)
+                && silence.is_some_and(|start| !leader.wait_for_alerts(name, start.position))
+            {
+                return Err(Error::Unavailable(
+                    "waiting for a majority of the virtual host's nodes to store an alert"
+                        .to_owned(),
+                ));
+            }
             if leader.has_ended() {
                 return Err(not_leader());
             }

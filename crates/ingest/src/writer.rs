@@ -200,7 +200,13 @@ impl Writer {
         if backlog.head.is_none_or(|head| head > backlog.recovered) {
             self.last_settled_sequence = self.last_settled_sequence.max(backlog.recovered.0);
         }
-        target.if_clustered(|leader| leader.catch_up(backlog, self.last_settled_sequence))?;
+        target.if_clustered(|leader| {
+            leader.catch_up(
+                backlog,
+                self.last_settled_sequence,
+                target.rules.has_series(),
+            )
+        })?;
         let cursor = self.reconcile(target)?;
         self.corrector.open(target)?;
         if self.corrector.is_running() {

@@ -10,15 +10,24 @@ use std::time::{Duration, Instant};
 use menzil_cluster::NodeId;
 use menzil_core::BacklogView;
 use menzil_documents::Error;
+use menzil_documents::series::Series;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 
 use super::connection::Connection;
+use super::corrections::term_of;
 use super::followers::TIMEOUT;
 use super::{Leader, node_name, not_leader};
 
 /// How long one call copies from another member. The call then fails and is repeated later, so that
 /// other collections are not delayed.
 const COPY_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// What the members have reported about a collection.
+struct Reports {
+    others: Vec<(NodeId, CopyState)>,
+    /// The nodes that have answered, including this one.
+    answered: Vec<NodeId>,
+}
 
 impl Leader {
     /// Deletes the copies of collections that no longer exist, and assigns generations to the
@@ -64,6 +73,7 @@ impl Leader {
         &self,
         backlog: &BacklogView,
         settled_sequence: u64,
+        has_series: bool,
     ) -> Result<(), Error> {
         let Some(copies) = &self.copies else {
             // With PostgreSQL, a majority only has to answer that it uses the same database.
@@ -83,16 +93,25 @@ impl Leader {
             }
         })?;
 
-        let mut others = self.other_copies(backlog, &local, settled_sequence)?;
+        let Reports {
+            mut others,
+            answered,
+        } = self.collect_reports(backlog, &local, settled_sequence)?;
+        self.check_rollups(copies, &local, &others, &answered, has_series)?;
         local = self.align(copies, backlog, &local, &mut others)?;
-        let most_advanced = others.iter().max_by_key(|(_, copy)| copy.rank());
+        local = self.pull_latest_messages(copies, local, &others)?;
+        let sources = self.without_conflicts(copies, &local, &others)?;
+        let most_advanced = sources.iter().max_by_key(|(_, copy)| copy.rank());
         if let Some((from, most_advanced)) = most_advanced {
             local = self.pull_rows(copies, local, *from, most_advanced)?;
         }
+        // The copy with the rollups may have been emptied or left out since the first check.
+        self.check_rollups(copies, &local, &sources, &answered, has_series)?;
         self.pull_series(
             copies,
             &local.name,
             generation,
+            &sources,
             Instant::now() + COPY_TIME_MAX,
         )?;
         // An unfinished transfer can leave rows after the cursor. They are made again from the
@@ -124,12 +143,12 @@ impl Leader {
 
     /// Returns the copies that the other members have reported. Fails if all copies together may
     /// lack a settled row.
-    fn other_copies(
+    fn collect_reports(
         &self,
         backlog: &BacklogView,
         local: &CopyState,
         settled_sequence: u64,
-    ) -> Result<Vec<(NodeId, CopyState)>, Error> {
+    ) -> Result<Reports, Error> {
         let local_id = self.cluster()?.local_id();
         let is_fetching = self.is_fetching();
         // Wait for reports from a majority, whatever their content.
@@ -176,8 +195,103 @@ impl Leader {
                  lost its file; `menzil doctor` says how to recover"
                     .to_owned(),
             )),
-            Some(_) | None => Ok(others),
+            Some(_) | None => Ok(Reports { others, answered }),
         }
+    }
+
+    /// Fails if only an absent node may have the rollups of expired documents. A majority had them,
+    /// but a node that is fetching gets them back only after its rows.
+    fn check_rollups(
+        &self,
+        copies: &Copies,
+        local: &CopyState,
+        others: &[(NodeId, CopyState)],
+        answered: &[NodeId],
+        has_series: bool,
+    ) -> Result<(), Error> {
+        let cluster = self.cluster()?;
+        let members = self.members().ok_or_else(not_leader)?;
+        let Some(absent) = members.voters.iter().find(|id| !answered.contains(id)) else {
+            return Ok(());
+        };
+        let is_fetching = self.is_fetching();
+        let database = copies.database(&local.name, local.generation);
+        let state = Series::new(&database, &local.name).state()?;
+
+        let followers = self.followers.lock();
+        let counted_id = others
+            .iter()
+            .filter_map(|(node, _)| followers.counted_ids.get(node)?.get(&local.generation))
+            .copied()
+            .chain(state.map(|state| state.counted_id))
+            .max()
+            .or_else(|| has_series.then_some(0));
+        let has_gap = others
+            .iter()
+            .map(|(_, copy)| copy)
+            .chain([local])
+            .any(|copy| counted_id.is_some_and(|id| id < copy.first_id.saturating_sub(1)));
+        let is_unknown = |id: NodeId| {
+            !answered.contains(&id)
+                || followers.fetching_members.contains(&id)
+                || (id == cluster.local_id() && is_fetching)
+        };
+        if has_gap && !followers.is_open(local) && members.has_quorum(is_unknown) {
+            return Err(Error::Unavailable(format!(
+                "the reachable nodes may lack rollups of this collection: start node {}",
+                node_name(cluster, *absent)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Continues a new leader's copy from the one with the most messages, which need not have the
+    /// most rows. If the two conflict, this node's is emptied first.
+    fn pull_latest_messages(
+        &self,
+        copies: &Copies,
+        mut local: CopyState,
+        others: &[(NodeId, CopyState)],
+    ) -> Result<CopyState, Error> {
+        let order = |copy: &CopyState| (copy.cursor.sequence, term_of(copy));
+        let Some((from, latest)) = others.iter().max_by_key(|(_, copy)| order(copy)) else {
+            return Ok(local);
+        };
+        if order(latest) <= order(&local) || self.followers.lock().is_open(&local) {
+            return Ok(local);
+        }
+        if self.conflicts_with(copies, &local, *from, latest)? {
+            self.empty_own_copy(copies, &local)?;
+            local = copies.open(&local.name, local.generation)?;
+        }
+        self.pull_rows(copies, local, *from, latest)
+    }
+
+    /// Leaves out the copies that conflict with this node's. The links replace them later.
+    fn without_conflicts(
+        &self,
+        copies: &Copies,
+        local: &CopyState,
+        others: &[(NodeId, CopyState)],
+    ) -> Result<Vec<(NodeId, CopyState)>, Error> {
+        let mut sources = Vec::new();
+        for (node, copy) in others {
+            // A copy that is behind adds no rows, and may be the only one with the old rollups.
+            if copy.rank() <= local.rank() || !self.conflicts_with(copies, local, *node, copy)? {
+                sources.push((*node, copy.clone()));
+            }
+        }
+        Ok(sources)
+    }
+
+    fn conflicts_with(
+        &self,
+        copies: &Copies,
+        local: &CopyState,
+        node: NodeId,
+        copy: &CopyState,
+    ) -> Result<bool, Error> {
+        Connection::new(self, node).has_conflict(copies, local, copy.cursor.last_id)
     }
 
     /// Copies pages from a member until the local copy has reached `most_advanced`.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use menzil_cluster::NodeId;
 use menzil_documents::Error;
-use menzil_documents::sink::{CopyState, Page};
+use menzil_documents::sink::{Copies, CopyState, Page};
 use menzil_node::feature_level;
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 
@@ -35,7 +35,41 @@ impl<'a> Connection<'a> {
 
     /// Reads the page that continues this node's copy.
     pub(super) fn read_page(&mut self, local: &CopyState) -> Result<Page, Error> {
-        match self.call(&Request::Read(local.name.clone(), local.position))? {
+        self.request_page(&Request::Read(local.name.clone(), local.position))
+    }
+
+    /// Whether this node's copy and the member's, which has rows up to `remote_id`, differ in the
+    /// last row of the shorter one. Two leaders can have split a message under different rules, and
+    /// neither copy then continues the other.
+    pub(super) fn has_conflict(
+        &mut self,
+        copies: &Copies,
+        local: &CopyState,
+        remote_id: u64,
+    ) -> Result<bool, Error> {
+        let id = local.position.min(remote_id);
+        if id == 0
+            || !self
+                .leader
+                .node
+                .has_feature_level(feature_level::RELEASE_0_4)
+        {
+            return Ok(false);
+        }
+        let remote = self.request_page(&Request::ReadRow(local.name.clone(), id))?;
+        let own = copies.read_row(&local.name, id)?;
+        let lacks_row_of = |page: &Page, other: &Page| {
+            other.rows.first().is_some_and(|row| {
+                let has_expired = row.id < page.source.first_id
+                    || row.received_at < page.source.first_received_at;
+                !has_expired && page.rows.first() != Some(row)
+            })
+        };
+        Ok(lacks_row_of(&own, &remote) || lacks_row_of(&remote, &own))
+    }
+
+    fn request_page(&mut self, request: &Request) -> Result<Page, Error> {
+        match self.call(request)? {
             Reply::Page(page) => Ok(page),
             Reply::Refused(reason) => Err(Error::Unavailable(reason)),
             Reply::States(_) | Reply::IsFetching(_) | Reply::Series(_) => Err(malformed()),

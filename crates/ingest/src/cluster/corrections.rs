@@ -355,10 +355,8 @@ impl Leader {
         let mut own = read(copies, name, generation)?;
         let state = Series::new(&copies.database(name, generation), name).state()?;
         let followers = self.followers.lock();
-        let is_open = followers
-            .open_collections
-            .get(name)
-            .is_some_and(|opened| opened.generation == generation);
+        followers.check_linked(others)?;
+        let is_open = followers.is_open(local);
         let mut candidates: Vec<_> = others
             .iter()
             .map(|(node, copy)| Candidate {
@@ -406,9 +404,22 @@ impl Leader {
         copies.open(name, generation)
     }
 
+    /// Empties this node's copy, which keeps its last correction.
+    pub(super) fn empty_own_copy(&self, copies: &Copies, local: &CopyState) -> Result<(), Error> {
+        let last = read(copies, &local.name, local.generation)?;
+        self.sync()?;
+        adopt(
+            copies,
+            &local.name,
+            local.generation,
+            id_of(last.as_ref()),
+            last.as_ref(),
+        )
+    }
+
     /// Waits until a majority of the current and of the approved voters meets a condition, which
     /// this node always does. Returns false at the timeout.
-    fn wait_for_voters(
+    pub(super) fn wait_for_voters(
         &self,
         timeout: Duration,
         condition: &dyn Fn(&Followers, NodeId) -> bool,
@@ -433,9 +444,9 @@ impl Leader {
     }
 }
 
-/// Returns the correction of the copy with the most rows. In a tie, a copy must have the rollups of
-/// expired documents, which an emptied copy receives after its rows. Then the later term wins, so
-/// that a correction stays undone once a leader has continued without it.
+/// Returns the correction of the copy with the most messages. In a tie, a copy must have the
+/// rollups of expired documents, which an emptied copy receives after its rows. Then the later term
+/// wins, so that a correction stays undone once a leader has continued without it.
 fn choose_correction<'a>(candidates: &[Candidate<'a>]) -> Option<&'a Run> {
     let expired_id = candidates
         .iter()
@@ -451,7 +462,7 @@ fn choose_correction<'a>(candidates: &[Candidate<'a>]) -> Option<&'a Run> {
         } = **candidate;
         let has_rollups = counted_id.unwrap_or(0) >= expired_id;
         (
-            copy.rank(),
+            copy.cursor.sequence,
             has_rollups,
             term_of(copy),
             id_of(run),
@@ -463,7 +474,7 @@ fn choose_correction<'a>(candidates: &[Candidate<'a>]) -> Option<&'a Run> {
 
 /// The term of the last leader with which a copy was aligned. Each leader puts its term into the
 /// version of the indexes, which only aligned copies receive.
-fn term_of(copy: &CopyState) -> u64 {
+pub(super) fn term_of(copy: &CopyState) -> u64 {
     copy.index_version >> 32
 }
 

@@ -41,6 +41,8 @@ pub(super) struct Followers {
     pub(super) file_bytes_max: BTreeMap<NodeId, u64>,
     /// For each member with a link: the last revision of each collection that it has completely.
     pub(super) sent_revisions: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// The position up to which each member has been sent the feed of a collection's alerts.
+    pub(super) alert_positions: BTreeMap<Generation, BTreeMap<NodeId, u64>>,
     /// For each member with a link: the last corrections of its copies.
     pub(super) corrections: BTreeMap<NodeId, Runs>,
     /// The last corrections of this node's copies.
@@ -88,6 +90,26 @@ impl Progress {
 }
 
 impl Followers {
+    /// Whether this leader has brought its copy up to date.
+    pub(super) fn is_open(&self, copy: &CopyState) -> bool {
+        self.open_collections
+            .get(&copy.name)
+            .is_some_and(|opened| opened.generation == copy.generation)
+    }
+
+    /// Fails if the link to one of these members has ended, which removes what it has reported.
+    pub(super) fn check_linked(&self, others: &[(NodeId, CopyState)]) -> Result<(), Error> {
+        if others
+            .iter()
+            .all(|(node, _)| self.corrections.contains_key(node))
+        {
+            return Ok(());
+        }
+        Err(Error::Unavailable(
+            "a node became unreachable while the collection was being opened".to_owned(),
+        ))
+    }
+
     /// Whether a majority of `voters` has the settled rows, indexes and series of a collection.
     fn majority_has_settled(
         &self,
@@ -158,6 +180,7 @@ impl Leader {
         let mut followers = self.followers.lock();
         followers.open_collections.clear();
         followers.incoming_transfers.clear();
+        followers.alert_positions.clear();
     }
 
     /// Whether this node's file has all settled rows of every collection.
@@ -189,6 +212,7 @@ impl Leader {
         let mut followers = self.followers.lock();
         if let Some(opened) = followers.open_collections.remove(name) {
             followers.own_corrections.remove(&opened.generation);
+            followers.alert_positions.remove(&opened.generation);
         }
         drop(followers);
         self.notify_changed(name);

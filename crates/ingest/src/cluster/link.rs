@@ -16,14 +16,13 @@ use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
-use menzil_node::feature_level;
 use parking_lot::{MappedMutexGuard, MutexGuard, WaitTimeoutResult};
 
 use super::connection::Connection;
 use super::corrections::is_running;
 use super::followers::{Followers, OpenCollection};
 use super::message::Request;
-use super::series::Sender;
+use super::series::{Sender, has_series};
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
@@ -44,6 +43,13 @@ struct Link<'a> {
     series: Sender,
     /// The member's copies whose last row has been compared with this node's.
     compared: BTreeSet<Generation>,
+}
+
+/// What a member is sent of a collection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Rows,
+    RowsAndSeries,
 }
 
 impl Leader {
@@ -131,6 +137,7 @@ impl<'a> Link<'a> {
         let listed = self.connection.request_copy_states(&Request::List)?;
         if listed != self.remote_copies {
             // The copies have changed unexpectedly, so every collection must be compared again.
+            self.compared.clear();
             self.sent_revisions().clear();
             self.series = Sender::default();
         }
@@ -245,16 +252,28 @@ impl<'a> Link<'a> {
     fn send_pages(&mut self, copies: &Copies) -> Result<bool, Error> {
         let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
+        let spares_disk = self.leader.should_spare_disk(self.peer);
+        let mut withholds_series = false;
         for (name, opened) in collections {
             let is_sent = self.sent_revisions().get(&opened.generation) == Some(&opened.revision);
             if is_sent || !self.leader.is_aligned(self.peer, opened.generation) {
                 continue;
             }
-            has_more |= if self.series.is_transferring(opened.generation) {
+            let is_transferring = self.series.is_transferring(opened.generation);
+            has_more |= if spares_disk && has_series(copies, &name, opened.generation)? {
+                withholds_series = true;
+                self.series.cancel_transfer(opened.generation);
+                self.send_rows(copies, &name, opened, Contents::Rows)?
+            } else if is_transferring {
                 self.send_series(copies, &name, opened.generation)?
             } else {
-                self.send_rows(copies, &name, opened)?
+                self.send_rows(copies, &name, opened, Contents::RowsAndSeries)?
             };
+        }
+        if withholds_series && !has_more {
+            return Err(Error::Unavailable(
+                "the series would fill its disk: add disk space".to_owned(),
+            ));
         }
         Ok(has_more)
     }
@@ -265,6 +284,7 @@ impl<'a> Link<'a> {
         copies: &Copies,
         name: &CollectionName,
         opened: OpenCollection,
+        contents: Contents,
     ) -> Result<bool, Error> {
         let remote_before = self
             .remote_copies
@@ -299,10 +319,13 @@ impl<'a> Link<'a> {
             self.report(Ok(self.remote_copies.clone()));
         }
 
-        let series_are_behind = is_last && self.send_series(copies, name, opened.generation)?;
         // A member's copy that is ahead of the leader's never becomes equal to it, so sending also
         // ends if a page has changed nothing.
         let has_all_rows = remote_after == remote_before || remote_after == Some(source);
+        if contents == Contents::Rows {
+            return Ok(!has_all_rows);
+        }
+        let series_are_behind = is_last && self.send_series(copies, name, opened.generation)?;
         if series_are_behind || !has_all_rows {
             return Ok(true);
         }
@@ -312,43 +335,22 @@ impl<'a> Link<'a> {
         Ok(false)
     }
 
-    /// Empties the member's copy and fails if its last row differs from this node's. A former leader
-    /// can have split a message under other rules, and later rows would then not continue that copy.
+    /// Empties the member's copy and fails if this node's rows do not continue it.
     fn compare_last_row(
         &mut self,
         copies: &Copies,
         own: &CopyState,
         remote: &CopyState,
     ) -> Result<(), Error> {
-        let is_ahead = remote.cursor.last_id > own.cursor.last_id
-            && remote.cursor.sequence > own.cursor.sequence;
-        if is_ahead
-            || !self
-                .leader
-                .node
-                .has_feature_level(feature_level::RELEASE_0_4)
-        {
-            return Ok(());
+        if self.connection.has_conflict(copies, own, remote.position)? {
+            self.connection.empty_copy(self.leader, remote)?;
+            return Err(Error::Unavailable(
+                "its copy differs, and is sent again".to_owned(),
+            ));
         }
-        // A member sends only the rows up to its cursor.
-        let before_last = CopyState {
-            position: remote.cursor.last_id.saturating_sub(1),
-            ..remote.clone()
-        };
-        if let Some(row) = self.connection.read_page(&before_last)?.rows.first()
-            && row.id == remote.cursor.last_id
-        {
-            let page = copies.read(&own.name, before_last.position)?;
-            let has_expired =
-                row.id < page.source.first_id || row.received_at < page.source.first_received_at;
-            if !has_expired && page.rows.first() != Some(row) {
-                self.connection.empty_copy(self.leader, remote)?;
-                return Err(Error::Unavailable(
-                    "its copy differs, and is sent again".to_owned(),
-                ));
-            }
+        if remote.position <= own.cursor.last_id {
+            self.compared.insert(own.generation);
         }
-        self.compared.insert(own.generation);
         Ok(())
     }
 

@@ -25,6 +25,7 @@ const REQUEST_REMOVE: u64 = 3;
 const REQUEST_IS_FETCHING: u64 = 4;
 const REQUEST_FINISH_FETCH: u64 = 5;
 const REQUEST_SERIES: u64 = 6;
+const REQUEST_READ_ROW: u64 = 7;
 
 const REPLY_STATES: u64 = 0;
 const REPLY_PAGE: u64 = 1;
@@ -57,6 +58,8 @@ pub(super) enum Request {
     /// feature level 2.
     FinishFetch,
     Series(Box<SeriesRequest>),
+    /// Asks for a page with only the row of the given id. The request needs release 0.4.
+    ReadRow(CollectionName, u64),
 }
 
 pub(super) enum Reply {
@@ -79,6 +82,11 @@ impl Request {
                 out.put_varint(REQUEST_READ);
                 out.put_long_string(name.as_str().as_bytes());
                 out.put_varint(*after);
+            }
+            Self::ReadRow(name, id) => {
+                out.put_varint(REQUEST_READ_ROW);
+                out.put_long_string(name.as_str().as_bytes());
+                out.put_varint(*id);
             }
             Self::Write(page) => {
                 out.put_varint(REQUEST_WRITE);
@@ -108,6 +116,7 @@ impl Request {
         let request = match input.number()? {
             REQUEST_LIST => Self::List,
             REQUEST_READ => Self::Read(input.name()?, input.number()?),
+            REQUEST_READ_ROW => Self::ReadRow(input.name()?, input.number()?),
             REQUEST_WRITE => Self::Write(input.page()?),
             REQUEST_REMOVE => Self::Remove(input.name()?, input.generation()?),
             REQUEST_IS_FETCHING => Self::IsFetching,

@@ -19,7 +19,7 @@ use menzil_documents::Error;
 use menzil_documents::series::alerts::{AlertPage, AlertPosition, AlertState, AlertVersion};
 use menzil_documents::series::correction::Run;
 use menzil_documents::series::{Page, Position, Series, State};
-use menzil_documents::sink::{Copies, Generation};
+use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
 use menzil_node::feature_level;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::connection::{Connection, malformed};
 use super::corrections::{self, CorrectionRequest};
 use super::followers::Followers;
-use super::{Leader, not_leader};
+use super::{Leader, intended_voters, not_leader};
 
 /// A collection on the wire: its name, and the group and backlog of its generation.
 pub(super) type CollectionKey = (String, u64, u64);
@@ -123,6 +123,15 @@ pub(super) fn handle_request(
     })
 }
 
+pub(super) fn has_series(
+    copies: &Copies,
+    name: &CollectionName,
+    generation: Generation,
+) -> Result<bool, Error> {
+    let database = copies.database(name, generation);
+    Ok(Series::new(&database, name).state()?.is_some())
+}
+
 fn list_counted_ids(copies: &Copies) -> Result<SeriesReply, Error> {
     let mut counts = Vec::new();
     for copy in copies.list()? {
@@ -176,6 +185,10 @@ impl Sender {
         self.transfers.contains_key(&generation)
     }
 
+    pub(super) fn cancel_transfer(&mut self, generation: Generation) {
+        self.transfers.remove(&generation);
+    }
+
     /// Sends the next page of a collection's transfer, or otherwise the leader's state. Returns
     /// whether more requests are needed.
     pub(super) fn send(
@@ -212,6 +225,9 @@ impl Sender {
         }
         if self.needs_alerts(own_alerts.as_ref(), generation) {
             alerts::send(series, connection, &collection_key(name, generation))?;
+        }
+        if let Some(alerts) = &own_alerts {
+            leader.record_sent_alerts(connection.peer, generation, alerts.last_change);
         }
         let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
@@ -298,6 +314,29 @@ impl Leader {
             .max()
     }
 
+    /// Whether a member is to get no series, because they do not fit on its disk and a majority has
+    /// space without it.
+    pub(super) fn should_spare_disk(&self, member: NodeId) -> bool {
+        let (Some(copies), Ok(cluster)) = (&self.copies, self.cluster()) else {
+            return false;
+        };
+        let bytes = copies.disk_bytes();
+        let sizes = self.followers.lock().file_bytes_max.clone();
+        if sizes.get(&member).is_none_or(|max| *max >= bytes) {
+            return false;
+        }
+        let intended = intended_voters(&self.node, &self.shard).map(Members::from_voters);
+        let members = self.members();
+        let followers = self.followers.lock();
+        let has_space = |voters: Members| {
+            voters.has_quorum(|voter| {
+                let is_working = followers.copy_states.get(&voter).is_some_and(Result::is_ok);
+                voter == cluster.local_id() || (is_working && sizes.get(&voter) >= Some(&bytes))
+            })
+        };
+        members.is_some_and(has_space) && intended.is_none_or(has_space)
+    }
+
     /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
     /// The result is also recorded, because the leader approves a new set of Raft voters only once
     /// those voters have counted as far.
@@ -336,28 +375,31 @@ impl Leader {
         copies: &Copies,
         name: &CollectionName,
         generation: Generation,
+        others: &[(NodeId, CopyState)],
         deadline: Instant,
     ) -> Result<(), Error> {
         let database = copies.database(name, generation);
         let series = Series::new(&database, name);
         let local = series.state()?;
         let followers = self.followers.lock();
-        let members: Vec<_> = followers
-            .counted_ids
-            .keys()
-            .filter_map(|node| Some((followers.counted_id(*node, generation)?, *node)))
+        followers.check_linked(others)?;
+        let members: Vec<_> = others
+            .iter()
+            .filter_map(|(node, _)| Some((followers.counted_id(*node, generation)?, *node)))
             .collect();
         drop(followers);
         let Some(&(counted_id, source_node)) = members.iter().max() else {
             return Ok(());
         };
+        let is_needed = local
+            .as_ref()
+            .is_none_or(|state| state.has_gap && state.counted_id < counted_id);
         let may_lack_alerts = local
             .as_ref()
             .is_none_or(|local| local.alerts().is_some() || local.counted_id < counted_id);
         if may_lack_alerts && self.node.has_feature_level(feature_level::RELEASE_0_4) {
             let nodes: Vec<_> = members.iter().map(|(_, node)| *node).collect();
-            // After a failure, this node evaluates the documents that its own alerts lack.
-            let _failed = alerts::pull(self, series, &collection_key(name, generation), &nodes);
+            alerts::pull(self, series, &collection_key(name, generation), &nodes)?;
         }
         if let Some(local) = &local {
             if local.counted_id < counted_id {
@@ -371,9 +413,6 @@ impl Leader {
                 follow(series, local, deadline)?;
             }
         }
-        let is_needed = local
-            .as_ref()
-            .is_none_or(|state| state.has_gap && state.counted_id < counted_id);
         if !is_needed {
             return Ok(());
         }

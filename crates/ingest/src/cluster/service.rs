@@ -72,6 +72,7 @@ fn answer(
     Ok(match request {
         Request::List => Reply::States(copies.list()?),
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
+        Request::ReadRow(name, id) => Reply::Page(copies.read_row(&name, id)?),
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
         Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
         Request::Series(request) if matches!(*request, SeriesRequest::FileBytesMax) => {

@@ -144,6 +144,12 @@ impl Copies {
         })
     }
 
+    /// The size of the file with its write-ahead log.
+    #[doc(hidden)]
+    pub fn disk_bytes(&self) -> u64 {
+        super::damage::CollectionFile(Arc::clone(&self.sink)).disk_bytes()
+    }
+
     /// Whether the file replaces a lost one, and so may lack rows that this node once had.
     #[doc(hidden)]
     pub fn is_fetching(&self) -> bool {
@@ -177,11 +183,26 @@ impl Copies {
 
     /// The rows that follow the id `after`, up to the cursor.
     pub fn read(&self, name: &CollectionName, after: u64) -> Result<Page, Error> {
+        self.read_range(name, after, None)
+    }
+
+    /// A page with only the row of this id, if it exists. The row may be past the cursor.
+    #[doc(hidden)]
+    pub fn read_row(&self, name: &CollectionName, id: u64) -> Result<Page, Error> {
+        self.read_range(name, id.saturating_sub(1), Some(id))
+    }
+
+    fn read_range(
+        &self,
+        name: &CollectionName,
+        after: u64,
+        last_id: Option<u64>,
+    ) -> Result<Page, Error> {
         self.sqlite()?.write_to_collection(name, |db| {
             db.execute_batch(SCHEMA)?;
             let source = self.require_state(db, name)?;
-            let (rows, is_last) =
-                export::read_row_range(db, name, after, source.cursor.last_id, PAGE_BYTES)?;
+            let last_id = last_id.unwrap_or(source.cursor.last_id);
+            let (rows, is_last) = export::read_row_range(db, name, after, last_id, PAGE_BYTES)?;
             Ok(Page {
                 source,
                 after,

@@ -29,7 +29,7 @@ const STRUCTURE_CHECK_BYTES_MAX: u64 = 1 << 30;
 const MISSING: &str = "is missing";
 
 /// The SQLite file of a virtual host.
-pub struct CollectionFile(Arc<dyn Removable>);
+pub struct CollectionFile(pub(super) Arc<dyn Removable>);
 
 #[doc(hidden)]
 impl Store {

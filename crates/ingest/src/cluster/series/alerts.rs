@@ -7,8 +7,30 @@ use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::series::alerts::{AlertPosition, AlertState, AlertVersion};
 use menzil_documents::series::{Series, State};
+use menzil_documents::sink::Generation;
+use menzil_model::CollectionName;
 
 use super::{CollectionKey, Connection, Leader, SeriesReply, SeriesRequest, malformed};
+use crate::cluster::followers::TIMEOUT;
+
+impl Leader {
+    /// Waits until a majority has a collection's feed up to a position. Returns false at the timeout.
+    pub(crate) fn wait_for_alerts(&self, name: &CollectionName, position: u64) -> bool {
+        self.wait_for_voters(TIMEOUT, &|followers, node| {
+            let opened = followers.open_collections.get(name);
+            let sent = opened.and_then(|opened| followers.alert_positions.get(&opened.generation));
+            sent.and_then(|sent| sent.get(&node)) >= Some(&position)
+        })
+    }
+
+    pub(super) fn record_sent_alerts(&self, node: NodeId, generation: Generation, position: u64) {
+        let mut followers = self.followers.lock();
+        let sent = followers.alert_positions.entry(generation).or_default();
+        if sent.insert(node, position) != Some(position) {
+            self.changed.notify_all();
+        }
+    }
+}
 
 pub(super) fn version_of(state: Option<&State>) -> AlertVersion {
     state
@@ -41,11 +63,12 @@ pub(super) fn pull(
     members: &[NodeId],
 ) -> Result<(), Error> {
     let local = version_of(series.state()?.as_ref());
-    let versions = members.iter().filter_map(|member| {
+    let mut versions = Vec::new();
+    for member in members {
         let mut connection = Connection::new(leader, *member);
-        Some((request_version(&mut connection, key).ok()?, connection))
-    });
-    let furthest = versions.max_by_key(|(version, _)| *version);
+        versions.push((request_version(&mut connection, key)?, connection));
+    }
+    let furthest = versions.into_iter().max_by_key(|(version, _)| *version);
     let Some((_, mut connection)) = furthest.filter(|(version, _)| version.is_ahead_of(local))
     else {
         return Ok(());

@@ -1,0 +1,170 @@
+"""The copies of a collection in SQLite keep their documents, rollups and alerts across two failures in a row."""
+
+import contextlib
+import json
+import sqlite3
+import time
+
+import pytest
+
+from cluster import Cluster
+from management import message
+from support.alert_receiver import receiver  # noqa: F401
+from support.corrections import DELETE
+from support.polling import until
+from support.replicated_documents import agreed_contents, ask, contents, ready, rollups, wait_for_equal_copies
+from support.series import AT
+from test_full_disk import small_disk  # noqa: F401
+
+RULE = {"collection": "readings", "exchange": "amq.topic", "series": True, "split": True}
+WARM = {"name": "warm", "field": "c", "above": 8}
+FAILURE = "injected failure"
+SETTINGS = ["ingest_wait_seconds=1"]
+
+
+def set_rule(cluster, **fields):
+    ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | fields)
+
+
+def publish(cluster, payload, key="a"):
+    ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message(key, json.dumps(payload)))
+
+
+def database(node):
+    return contextlib.closing(sqlite3.connect(f"{node.data}/collections/menzil.sqlite", timeout=60))
+
+
+def sql(node, script):
+    with database(node) as db:
+        db.executescript(script)
+
+
+def refuse(node, table):
+    sql(node, f"create trigger refuse before insert on {table} begin select raise(abort, '{FAILURE}'); end")
+
+
+def begin(cluster, **fields):
+    """Gives all members one reading, and returns them with the leader first."""
+    set_rule(cluster, **fields)
+    publish(cluster, {"c": 0})
+    ready(cluster)
+    wait_for_equal_copies(cluster)
+    leader = cluster.leader()
+    return leader, *(node for node in cluster if node is not leader)
+
+
+def test_a_leader_waits_for_the_only_member_with_the_old_rollups():
+    with Cluster(3, SETTINGS) as cluster:
+        complete, emptied, behind = begin(cluster, max_documents=2)
+        behind.kill()
+        ask(cluster, "POST", DELETE, {"topic": "a"})
+        publish(cluster, [{"c": 1}] * 10)
+        ready(cluster)
+        until(lambda: len(agreed_contents([complete, emptied])["readings"]) == 2)
+        before = rollups(complete)
+        emptied.kill()
+        # A copy without the correction is emptied. It then gets the documents, but no rollups.
+        sql(emptied, "delete from _corrections")
+        refuse(emptied, "_rollups")
+        emptied.start()
+        until(lambda: not rollups(emptied) and (contents(emptied) or {}).get("readings"))
+        complete.kill()
+        emptied.kill()
+        sql(emptied, "drop trigger refuse")
+        emptied.start()
+        behind.start()
+
+        def is_waiting():
+            answer = cluster.leader().api().request("GET", AT, field="c", step="1d")
+            assert answer.status == 503, answer
+            return "start node" in emptied.log + behind.log
+
+        until(is_waiting)
+        complete.start()
+        until(lambda: all(rollups(node) == before for node in cluster))
+
+
+@pytest.mark.parametrize("mishap", ["second failover", "unfinished transfer"])
+def test_rows_that_were_split_under_other_rules_are_not_continued(mishap):
+    with Cluster(3, SETTINGS) as cluster:
+        first, *others = begin(cluster, split_path="r")
+        before = agreed_contents(cluster)
+        for node in others:
+            refuse(node, "readings")
+        publish(cluster, {"r": [{"c": 1}] * 3})
+        until(lambda: contents(first) != before or cluster.leader() is not first)
+        set_rule(cluster)
+        for node in cluster:
+            node.kill()
+        for node in others:
+            sql(node, "drop trigger refuse")
+            node.start()
+        if mishap == "unfinished transfer":
+            _, sequence, last_id, *_ = before["_counters"][0]
+            sql(first, f"update _collections set sequence = {sequence}, last_id = {last_id}")
+        ready(cluster)
+        stored = agreed_contents(others)
+        if mishap == "second failover":
+            cluster.leader().kill()
+        first.start()
+        ready(cluster)
+        assert agreed_contents(cluster.running()) == stored
+        wait_for_equal_copies(cluster.running())
+
+
+def test_a_leader_that_cannot_copy_the_excursions_does_not_continue_without_them():
+    with Cluster(3, SETTINGS) as cluster:
+        first, complete, behind = begin(cluster, max_documents=2, alerts=[WARM])
+        behind.kill()
+        refuse(behind, "_alerts_readings")
+        publish(cluster, [{"c": 9}] + [{"c": 1}] * 4)
+        ready(cluster)
+        until(lambda: len(agreed_contents([first, complete])["readings"]) == 2)
+        before = ask(cluster, "GET", f"{AT}/excursions")["excursions"]
+        # The member without the excursions gets the longer journal, so that it is likely to lead.
+        behind.start()
+        complete.kill()
+        publish(cluster, {"c": 1})
+        first.kill()
+        complete.start()
+        until(lambda: cluster.leader() is not behind or FAILURE in behind.log)
+        sql(behind, "drop trigger refuse")
+        ready(cluster)
+        assert ask(cluster, "GET", f"{AT}/excursions")["excursions"] == before != []
+
+
+def test_a_silence_is_not_delivered_before_a_majority_has_it(receiver):
+    with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
+        first, *others = begin(cluster, alerts=[WARM])
+        for node in others:
+            refuse(node, "_alerts_readings")
+        set_rule(cluster, alerts=[{"name": "dead", "silent_seconds": 1}])
+        with database(first) as db:
+            until(lambda: db.execute("select * from _alerts_readings").fetchall() or cluster.leader() is not first)
+
+        def is_delivered():
+            return any(":dead" in alert["key"] for alert in receiver.alerts())
+
+        time.sleep(6)  # Other changes are delivered after 3 seconds.
+        assert not is_delivered()
+        for node in others:
+            sql(node, "drop trigger refuse")
+        until(is_delivered)
+
+
+def test_a_member_without_space_gets_series_only_if_a_majority_needs_it(small_disk):
+    with Cluster(2, ["disk_free_limit=15 MiB", "segment_bytes=1 MiB"]) as cluster:
+        small = cluster.new_node()
+        small.data = small_disk / "data"
+        small.join(cluster[0].token())
+        cluster.wait_until_replicated()
+        set_rule(cluster)
+
+        def is_spared():
+            publish(cluster, {f"f{number}": 1 for number in range(50)})
+            return cluster.leader() is small or any("would fill its disk" in node.log for node in cluster)
+
+        until(is_spared, pause=1)
+        agreed_contents(cluster)
+        cluster[1].kill()
+        wait_for_equal_copies(cluster.running())
