@@ -15,7 +15,7 @@ use menzil_core::Shard;
 use menzil_documents::Error;
 use menzil_ingest::Ingest;
 use menzil_ingest::alerts::{Change, FeedPosition, Selection};
-use menzil_model::{CollectionName, Name, text_of};
+use menzil_model::{CollectionName, Name, QueueId, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
@@ -45,6 +45,8 @@ const FIRING_MAX: usize = 100_000;
 pub(super) struct Feed {
     shard: Arc<ShardDriver>,
     collection: CollectionName,
+    /// Distinguishes the collection from a later one of its name.
+    backlog: Option<QueueId>,
     /// The key that covers the collection's alerts.
     key: Key,
     epoch: u64,
@@ -125,7 +127,13 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
         for (collection, position) in ingest.alert_positions(&shard) {
             let feed = match old_feeds.remove(&(shard.name.clone(), collection.clone())) {
                 Some(old) if old.continues_at(&shard, position) => Arc::clone(old),
-                _ => Arc::new(Feed::new(&shard, &collection, position)),
+                old => {
+                    let feed = Feed::new(&shard, &collection, position);
+                    if let Some(deleted) = old.filter(|old| old.is_deleted(node)) {
+                        feed.inherit_ends(deleted, calendar_ms(node));
+                    }
+                    Arc::new(feed)
+                }
             };
             let mut state = feed.state.lock();
             state.last = position.last;
@@ -159,6 +167,11 @@ impl Feed {
         Self {
             shard: Arc::clone(shard),
             collection: collection.clone(),
+            backlog: shard
+                .inspect(Shard::backlogs)
+                .iter()
+                .find(|backlog| backlog.collection == *collection)
+                .map(|backlog| backlog.id),
             key: Key::new(&["vhost", &vhost, "collection", collection.as_str()]),
             epoch: position.epoch,
             state: Mutex::new(FeedState {
@@ -167,6 +180,17 @@ impl Feed {
                 ..FeedState::default()
             }),
         }
+    }
+
+    /// Queues what the receiver must still learn about a deleted collection of the same name.
+    fn inherit_ends(&self, deleted: &Self, now_ms: u64) {
+        let mut old = deleted.state.lock();
+        old.end_all(now_ms);
+        self.state.lock().queue = old
+            .queue
+            .iter()
+            .map(|(_, alert)| (0, alert.clone()))
+            .collect();
     }
 
     /// Whether this feed's positions are still valid. A restored database can have fewer changes.
@@ -185,7 +209,7 @@ impl Feed {
         }
         backlogs
             .iter()
-            .all(|backlog| backlog.collection != self.collection)
+            .all(|backlog| Some(backlog.id) != self.backlog)
     }
 
     fn has_work(&self, ended: &[Silence]) -> bool {
