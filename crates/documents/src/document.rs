@@ -119,6 +119,39 @@ pub(crate) fn filter_matches(filter: &str, topic: &str) -> bool {
     levels.next().is_none()
 }
 
+/// Whether a binding key, written as a topic filter, matches the topic of a document or series.
+pub fn key_matches(filter: &str, topic: &str) -> bool {
+    // A slash is part of a word, unless the binding key has it too or a device follows.
+    words_match(filter, topic.split('.')) || words_match(filter, topic.split(['.', '/']))
+// In the routing key of an MQTT topic name, dots are escaped.
+|| (topic.contains('/') && words_match(filter, topic.replace('.', "%2E").split('/')))
+}
+
+/// Matches a routing key. As in a binding key, `#` can stand for words anywhere in the filter.
+fn words_match<'a>(filter: &str, mut words: impl Iterator<Item = &'a str> + Clone) -> bool {
+    let mut levels = filter.split('/');
+    // The levels after the last `#`, and the words after those for which it stands.
+    let mut retry = None;
+    loop {
+        let level = levels.next();
+        if level == Some("#") {
+            retry = Some((levels.clone(), words.clone()));
+            continue;
+        }
+        let Some(word) = words.next() else {
+            return level.is_none();
+        };
+        if level != Some("+") && level != Some(word) {
+            let Some((later_levels, later_words)) = &mut retry else {
+                return false;
+            };
+            later_words.next();
+            levels.clone_from(later_levels);
+            words.clone_from(later_words);
+        }
+    }
+}
+
 /// Reads a payload as JSON. An object or array may end with NUL bytes and contain Latin-1.
 fn parse(payload: &[u8]) -> Option<Json> {
     let payload = payload.strip_prefix(BYTE_ORDER_MARK).unwrap_or(payload);

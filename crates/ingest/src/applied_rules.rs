@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Ingest;
 use crate::cluster::not_leader;
+use crate::rules::alerts::AlertScopes;
 use crate::writer::Target;
 
 const SECTION: &str = "applied-rules";
@@ -43,6 +44,9 @@ pub(crate) struct AppliedRules {
     /// The time of the record, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     pub(crate) rules: Vec<IngestRule>,
+    /// These depend on exchanges and bindings, which a restore does not know.
+    #[serde(default, skip_serializing_if = "AlertScopes::is_empty")]
+    pub(crate) alert_scopes: AlertScopes,
     /// The rules that applied until now, or `None` at the start of a writer.
     pub(crate) previous: Option<Vec<IngestRule>>,
     /// What the earlier rules have counted and deleted.
@@ -59,6 +63,7 @@ pub(crate) struct AppliedRules {
 #[derive(Default)]
 pub(crate) struct RuleRecorder {
     recorded: Option<Vec<IngestRule>>,
+    alert_scopes: AlertScopes,
     pub(crate) correction_id: CorrectionId,
 }
 
@@ -98,7 +103,9 @@ impl RuleRecorder {
     ) -> Result<bool, Error> {
         let correction_id = correction.map(|last| last.id).unwrap_or_default();
         let rules = || target.rules.affecting_contents();
+        let alert_scopes = target.rules.alert_scopes(target.shard);
         let is_recorded = correction_id == self.correction_id
+            && alert_scopes == self.alert_scopes
             && self
                 .recorded
                 .as_ref()
@@ -117,6 +124,7 @@ impl RuleRecorder {
             sequence: cursor.sequence,
             time_ms: target.now_ms(),
             rules: rules().cloned().collect(),
+            alert_scopes,
             previous: self.recorded.clone(),
             progress: target.series()?.progress()?,
             correction_id,
@@ -136,6 +144,7 @@ impl RuleRecorder {
             return Ok(false);
         }
         self.recorded = Some(record.rules.clone());
+        self.alert_scopes = record.alert_scopes;
         self.correction_id = correction_id;
         target
             .rules_in_use

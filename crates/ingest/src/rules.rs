@@ -4,8 +4,9 @@
 //! their documents, by naming a time field or topic levels, or by keeping headers. A series is the
 //! history of one numeric field of the documents of one topic.
 
+pub(crate) mod alerts;
+
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use menzil_base::config::IngestRule;
 use menzil_base::json_table::value_to_json;
@@ -14,18 +15,19 @@ use menzil_documents::document::clock::DeviceClock;
 use menzil_documents::document::description::{
     DocumentMapping, IncomingMessage, PayloadWarning, SENML_DEVICE_FIELD, SENML_TIME_FIELD,
 };
-use menzil_documents::document::{Row, Source};
-use menzil_documents::series::alerts::{Condition, Definition};
+use menzil_documents::document::{Row, Source, key_matches};
 use menzil_documents::series::{DocumentReader, FieldRange, ReadingRule, Resolution, Settings};
 use menzil_documents::sink::Retention;
 use menzil_model::{Message, Properties, TopicLevels, Value, text_of};
-use serde_json::{Map, Number, Value as Json, json};
+use serde_json::{Map, Value as Json, json};
 
 const DEFAULT_SERIES_MAX: u64 = 100_000;
 
 /// The rules of one collection.
 pub struct Rules {
     rules: Vec<Rule>,
+    /// Whether a rule has an option that release 0.3.0 lacks.
+    has_device_options: bool,
 }
 
 /// An ingest rule, with the parsed form of the settings that shape documents.
@@ -86,7 +88,7 @@ impl Rule {
         }
     }
 
-    fn reading_rule(&self) -> ReadingRule {
+    fn reading_rule(&self, reads_padded_integers: bool) -> ReadingRule {
         let Self { config, mapping } = self;
         let fields = config.fields.iter().flatten().map(|field| FieldRange {
             name: field.name.clone(),
@@ -103,6 +105,7 @@ impl Rule {
             level_names: level_names.map(str::to_owned).collect(),
             fields: fields.collect(),
             has_split_path: config.split_path.is_some(),
+            reads_padded_integers,
             senml: config.senml,
             text_numbers: config.text_numbers,
             booleans: config.booleans,
@@ -127,17 +130,8 @@ impl Rule {
     fn message_filter(&self) -> String {
         match &self.config.topic {
             Some(topic) => topic.clone(),
-            None => binding_key_to_filter(self.config.binding_key()),
+            None => exact_filter(self.config.binding_key()),
         }
-    }
-
-    /// Returns a topic filter for the rule's series, whose topics can end with a device.
-    fn series_filter(&self) -> String {
-        let filter = self.message_filter();
-        if self.device_field().is_some() && !filter.ends_with('#') {
-            return filter + "/#";
-        }
-        filter
     }
 
     fn keeps_headers(&self) -> bool {
@@ -178,7 +172,10 @@ impl Rules {
             .collect();
         // If several rules match a message, one that shapes documents takes precedence.
         rules.sort_by_key(|rule| !rule.shapes_documents());
-        Self { rules }
+        Self {
+            has_device_options: rules.iter().any(|rule| rule.config.has_device_options()),
+            rules,
+        }
     }
 
     /// Returns the rules in the order of their precedence.
@@ -287,68 +284,16 @@ impl Rules {
     pub(crate) fn reading_rules(&self) -> ReadingRules {
         let has_shapes = self.rules.iter().any(Rule::shapes_documents);
         let rules = self.rules.iter().filter(|rule| {
-            rule.shapes_documents() || (has_shapes && rule.config.exchange.is_some())
+            rule.shapes_documents()
+                || rule.config.has_device_options()
+                || (has_shapes && rule.config.exchange.is_some())
         });
         ReadingRules {
-            rules: rules.map(Rule::reading_rule).collect(),
+            rules: rules
+                .map(|rule| rule.reading_rule(self.has_device_options))
+                .collect(),
             time_fields: self.time_fields(),
         }
-    }
-
-    /// Returns the alerts of all rules. Each applies to the topics of its own rule.
-    pub(crate) fn alerts(&self) -> Vec<Definition> {
-        let mut definitions = Vec::new();
-        for rule in &self.rules {
-            // Some exchanges ignore the binding key, so it is used only where needed.
-            let has_filter = rule.config.topic.is_some()
-                || (self.rules.len() > 1 && !rule.config.binding_key().is_empty());
-            for alert in rule.config.alerts.iter().flatten() {
-                let conditions = [
-                    alert
-                        .above
-                        .as_ref()
-                        .and_then(Number::as_f64)
-                        .map(Condition::Above),
-                    alert
-                        .below
-                        .as_ref()
-                        .and_then(Number::as_f64)
-                        .map(Condition::Below),
-                    alert.silent_seconds.map(Condition::SilentSeconds),
-                ];
-                definitions.extend(
-                    conditions
-                        .into_iter()
-                        .flatten()
-                        .map(|condition| Definition {
-                            rule: rule.config.name().to_owned(),
-                            name: alert.name.clone(),
-                            field: alert.field.clone(),
-                            condition,
-                            for_seconds: alert.for_seconds.unwrap_or(0),
-                            filter: has_filter.then(|| rule.series_filter()),
-                            message_filter: has_filter.then(|| rule.message_filter()),
-                            has_routing_keys: rule.config.exchange.is_some(),
-                            other_exchanges: self.other_exchanges(rule),
-                        }),
-                );
-            }
-        }
-        definitions
-    }
-
-    fn other_exchanges(&self, own: &Rule) -> BTreeSet<String> {
-        let name = |rule: &Rule| {
-            rule.exchange()
-                .unwrap_or_else(|| Definition::MQTT_EXCHANGE.to_owned())
-        };
-        let own_name = name(own);
-        self.rules
-            .iter()
-            .filter(|rule| rule.config.exchange != own.config.exchange)
-            .map(name)
-            .filter(|other| *other != own_name)
-            .collect()
     }
 
     /// The limits on documents at the time `now_ms`.
@@ -504,11 +449,16 @@ impl Rules {
         if !has_several {
             return candidates.next();
         }
-        let topic = text_of(key).replace('.', "/");
+        let key = text_of(key);
         candidates.min_by_key(|rule| {
-            let filter = binding_key_to_filter(rule.config.binding_key());
             let exchange_differs = exchange.is_some_and(|name| name != rule.exchange_name());
-            let key_differs = !matches(filter.as_bytes(), topic.as_bytes());
+            let key_differs = if self.has_device_options {
+                !key_matches(&rule.message_filter(), &key)
+            } else {
+                // Members and backups of release 0.3.0 must get the same documents.
+                let filter = binding_key_to_filter(rule.config.binding_key());
+                !matches(filter.as_bytes(), key.replace('.', "/").as_bytes())
+            };
             (exchange_differs, key_differs)
         })
     }
@@ -528,6 +478,15 @@ fn time_before(now_ms: u64, seconds: u64) -> u64 {
 /// A binding key as an MQTT topic filter.
 fn binding_key_to_filter(key: &str) -> String {
     key.replace('.', "/").replace('*', "+")
+}
+
+/// Like [`binding_key_to_filter`], but an asterisk inside a word stays as it is.
+fn exact_filter(key: &str) -> String {
+    let levels: Vec<_> = key
+        .split('.')
+        .map(|word| if word == "*" { "+" } else { word })
+        .collect();
+    levels.join("/")
 }
 
 /// The fields `_headers` and `_properties` as a JSON object.

@@ -115,8 +115,9 @@ impl SeriesWriter {
         let Some(state) = &self.state else {
             return Ok(());
         };
+        let scopes = target.rules.alert_scopes(target.shard);
         self.alerts
-            .configure(target, state, &target.rules.alerts(), cursor)
+            .configure(target, state, &target.rules.alerts(&scopes), cursor)
     }
 
     /// Starts and ends the silences of devices.

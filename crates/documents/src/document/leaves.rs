@@ -56,6 +56,7 @@ pub(crate) fn parse_printed(bytes: &[u8]) -> Option<f64> {
     if bytes.len() > PRINTED_NUMBER_BYTES_MAX {
         return None;
     }
+    let bytes = bytes.strip_prefix(super::BYTE_ORDER_MARK).unwrap_or(bytes);
     let text = str::from_utf8(bytes).ok()?.trim_ascii_start();
     let text = text.trim_end_matches(['\0', ' ', '\t', '\r', '\n']);
     let number: f64 = text.parse().ok()?;

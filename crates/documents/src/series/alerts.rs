@@ -10,6 +10,7 @@
 //!   reading again changes nothing.
 //! - The last change in the feed for one alert name and topic is their present state.
 
+mod clock;
 mod copy;
 mod correction;
 mod definition;
@@ -59,11 +60,19 @@ impl Series<'_> {
                     alerts.checked_id = alerts.checked_id.max(skipped_id);
                 }
                 alerts.checked_id = alerts.checked_id.max(state.counted_id);
+                let mut changed = alerts.definitions.clone();
+                changed.retain(|(_, old)| !definitions.contains(old));
                 alerts.define(definitions);
 
                 let revision = alerts.revision;
                 let mut runs = tables.open_runs()?;
-                runs.retain(|run| !alerts.applies(run.definition, &run.topic));
+                runs.retain(|run| {
+                    // A silent device of another rule may now belong to this one.
+                    let needs_review = !run.is_excursion
+                        && run.condition.silence_ms().is_some()
+                        && changed.iter().any(|(number, _)| *number == run.definition);
+                    needs_review || !alerts.applies(run.definition, &run.topic)
+                });
                 for run in &mut runs {
                     run.withdraw(now, &mut alerts);
                 }

@@ -115,7 +115,7 @@ impl PendingSeries {
             .summaries
             .iter()
             .map(|summary| summary.last)
-            .reduce(|a, b| if b.supersedes(a) { b } else { a })?;
+            .max_by_key(|last| (!last.is_ahead_of(self.arrival.time), last.order()))?;
         Some(Entry {
             topic: &self.topic,
             field: &self.field,
@@ -282,9 +282,8 @@ impl Aggregator {
         // Get the number that identifies each series in the database, which is `None` if
         // `series_max` prevents its creation.
         let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
-        let names = entries.iter().map(|entry| (entry.topic, entry.field));
         self.alerts
-            .flush(tables, &mut self.state, names, &numbers)?;
+            .flush(tables, &mut self.state, &entries, &numbers)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
         // not look for a conflict. With SQLite, every rollup is treated as if it might exist.

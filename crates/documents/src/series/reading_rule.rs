@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
 use crate::document::clock::DeviceClock;
-use crate::document::{Row, leaves};
+use crate::document::{Row, key_matches, leaves};
 
 /// The number of earlier sets of rules that are kept.
 const HISTORY_MAX: usize = 16;
@@ -33,6 +33,8 @@ pub struct ReadingRule {
     pub fields: Vec<FieldRange>,
     /// Whether the rule splits at a path.
     pub has_split_path: bool,
+    /// Whether a `payload` such as `007`, which could also be a code, is a reading.
+    pub reads_padded_integers: bool,
     /// Whether documents are records of RFC 8428.
     pub senml: Option<bool>,
     /// Whether a number in a string is a reading.
@@ -75,11 +77,10 @@ impl ReadingRule {
                 return Some(first);
             }
             if let Some(exchange) = leaves::text_at(&row.doc, "_exchange") {
-                let topic = row.topic.replace('.', "/");
                 return exchange_rules().min_by_key(|rule| {
                     (
                         rule.exchange.as_ref() != Some(&exchange),
-                        !rule.matches(&topic),
+                        !key_matches(&rule.filter, &row.topic),
                     )
                 });
             }

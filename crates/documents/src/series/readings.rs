@@ -24,15 +24,13 @@ const MAGNITUDE_MAX: f64 = 1e100;
 const ARRAY_PATH_BYTES_MAX: usize = 255;
 
 /// Fields that the broker adds to a document. The numbers in them are not readings.
-const BROKER_FIELDS: [&str; 8] = [
+const BROKER_FIELDS: [&str; 6] = [
     "_id",
     "_received_at",
     "_element",
     "_original",
     "_headers",
     "_properties",
-    "_outer",
-    "_senml",
 ];
 
 static DEFAULT_RULE: LazyLock<ReadingRule> = LazyLock::new(ReadingRule::default);
@@ -298,7 +296,7 @@ impl Values<'_> {
                 _ => {}
             }
         }
-        if is_broker_field(path, leaf) || rule.device_field.as_deref() == Some(path) {
+        if is_broker_field(rule, path, leaf) || rule.device_field.as_deref() == Some(path) {
             return;
         }
         match (path, leaf) {
@@ -390,13 +388,19 @@ impl Values<'_> {
         let Some(text) = self.payload.text.take() else {
             return;
         };
+        // The payloads `007` and `{"payload":"007"}` have the same document.
+        let is_code =
+            !self.rule.reads_padded_integers && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if self.payload.is_base64 {
             if !self.payload.has_other_fields {
                 let bytes = Base64::decode_vec(&text).unwrap_or_default();
                 self.add_number("payload", leaves::parse_printed(&bytes));
             }
-        } else if self.payload.has_other_fields || serde_json::from_str::<f64>(&text).is_ok() {
-            // The message had this text in a JSON string.
+        } else if is_code
+            || self.payload.has_other_fields
+            || serde_json::from_str::<f64>(&text).is_ok()
+        {
+            // The message may have had this text in a JSON string.
             self.add_value("payload", Leaf::Text(&text));
         } else {
             self.add_number("payload", leaves::parse_printed(text.as_bytes()));
@@ -453,10 +457,14 @@ fn can_be_reading(rule: &ReadingRule, leaf: Leaf<'_>) -> bool {
 }
 
 /// Whether a leaf may have been added by the broker, as `_topic` is.
-fn is_broker_field(path: &str, leaf: Leaf<'_>) -> bool {
+fn is_broker_field(rule: &ReadingRule, path: &str, leaf: Leaf<'_>) -> bool {
+    let is_added = |name| match name {
+        "_outer" => rule.has_split_path,
+        "_senml" => rule.senml == Some(true),
+        _ => BROKER_FIELDS.contains(&name),
+    };
     path.starts_with('_')
-        && (leaf.to_number().is_none()
-            || BROKER_FIELDS.contains(&path.split('.').next().unwrap_or(path)))
+        && (leaf.to_number().is_none() || is_added(path.split('.').next().unwrap_or(path)))
 }
 
 /// Whether an object has a base name, or a name and a value.

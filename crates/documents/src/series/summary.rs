@@ -70,6 +70,16 @@ impl Reading {
         self.time.min(arrival_ms + CLOCK_AHEAD_MS_MAX)
     }
 
+    /// Whether this reading can only have its place because the server's clock was ahead of `now`.
+    pub(super) fn is_ahead_of(self, now: i64) -> bool {
+        self.capped_time() > now + CLOCK_AHEAD_MS_MAX
+    }
+
+    /// Whether the server's clock was set back between `earlier` and this reading.
+    pub(super) fn follows_clock_step(self, earlier: Self, now: i64) -> bool {
+        self.id > earlier.id && earlier.is_ahead_of(now) && !self.is_ahead_of(now)
+    }
+
     /// Compares by device time, and then by arrival.
     fn is_later_than(self, other: Self) -> bool {
         (self.time, self.id) > (other.time, other.id)

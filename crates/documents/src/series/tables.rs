@@ -68,6 +68,12 @@ pub(super) struct Entry<'a> {
     pub(super) gateway: Option<&'a str>,
 }
 
+impl Entry<'_> {
+    fn replaces(&self, stored: Reading) -> bool {
+        self.latest.supersedes(stored) || self.latest.follows_clock_step(stored, self.arrival.time)
+    }
+}
+
 impl RollupRow {
     pub(super) fn new(resolution: Resolution, series: i64, summary: Summary) -> Self {
         Self {
@@ -292,7 +298,7 @@ impl<'a> Tables<'a> {
         for entry in entries {
             let stored_series = stored.entry((entry.topic, entry.field)).or_default();
             let number_to_update = match *stored_series {
-                Some((number, latest)) => entry.latest.supersedes(latest).then_some(number),
+                Some((number, latest)) => entry.replaces(latest).then_some(number),
                 None if gateways.refuses(self, state, entry)? => None,
                 None => {
                     let topic_count = topic_counts.entry(entry.topic).or_default();

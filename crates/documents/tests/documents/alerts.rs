@@ -1,6 +1,6 @@
 //! Alerts on readings against a model, while readings arrive in any order and alerts are copied.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_documents::document::{Row, Source};
@@ -47,7 +47,7 @@ impl Collection {
             filter: None,
             message_filter: None,
             has_routing_keys: false,
-            other_exchanges: BTreeSet::new(),
+            other_exchanges: BTreeMap::new(),
         };
         collection.series().configure(&settings()).unwrap();
         collection
@@ -312,16 +312,65 @@ fn a_short_interruption_does_not_restart_a_silence(store: &Store) {
     assert_eq!(collection.outlines().len(), 1);
 }
 
-test_on_both_sinks!(a_stopped_clock_raises_an_alert_and_a_repeat_does_not);
-fn a_stopped_clock_raises_an_alert_and_a_repeat_does_not(store: &Store) {
+test_on_both_sinks!(a_stopped_clock_raises_an_alert_and_a_repeated_backlog_does_not);
+fn a_stopped_clock_raises_an_alert_and_a_repeated_backlog_does_not(store: &Store) {
     let mut collection = Collection::new(store, Condition::Above(8.0), 300);
-    for (minute, value) in [(0, 12), (6, 11), (12, 12)] {
-        collection.append(NOW + minute * MINUTE, &[(1, START, value), (2, START, 12)]);
+    collection.append(NOW, &[(3, NOW, 4), (4, NOW, 4)]);
+    for (minute, value) in [(0, 12), (6, 11), (12, 12), (18, 12)] {
+        let arrival = NOW + minute * MINUTE;
+        collection.append(
+            arrival,
+            &[(1, START, value), (2, START, 12), (3, START, 12)],
+        );
+        collection.append(arrival, &[(4, START, 4), (4, START + MINUTE, 12)]);
     }
     assert_eq!(
         collection.outlines(),
-        [("t/1".to_owned(), START, None, Some(12.0))]
+        [1, 2, 3].map(|device| (format!("t/{device}"), START, None, Some(12.0)))
     );
+}
+
+test_on_both_sinks!(alerts_follow_a_clock_that_is_set_back);
+fn alerts_follow_a_clock_that_is_set_back(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let mut arrival = NOW;
+    // The clocks step back twice, catch up with their earlier readings, and are corrected.
+    for (behind, count, warm) in [(0, 12, 1), (61, 5, 2), (92, 5, 1), (92, 14, 2), (0, 4, 1)] {
+        for number in 0..count {
+            arrival += 5 * MINUTE;
+            let time = arrival - behind * MINUTE;
+            collection.append(
+                arrival,
+                &[(warm, time, 12), (3 - warm, time, 4), (3, time, 12)],
+            );
+            let outlines = collection.outlines();
+            let firing: Vec<_> = outlines
+                .iter()
+                .filter(|one| one.2.is_none())
+                .map(|one| one.0.as_str())
+                .collect();
+            if number >= 2 {
+                assert_eq!(firing, [&format!("t/{warm}"), "t/3"], "{behind} {number}");
+                assert_eq!(outlines.iter().filter(|one| one.0 == "t/3").count(), 1);
+            }
+        }
+    }
+}
+
+test_on_both_sinks!(alerts_follow_the_servers_clock_when_it_is_set_back);
+fn alerts_follow_the_servers_clock_when_it_is_set_back(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+    collection.append(NOW, &[(1, NOW, 12), (2, NOW, 4)]);
+    for time in [START, START + MINUTE] {
+        collection.append(time, &[(1, time, 4), (2, time, 12)]);
+        assert_eq!(
+            collection.outlines(),
+            [
+                ("t/1".to_owned(), NOW, Some(NOW), Some(12.0)),
+                ("t/2".to_owned(), START, None, Some(12.0))
+            ]
+        );
+    }
 }
 
 test_on_both_sinks!(a_clock_behind_the_retention_raises_an_alert);

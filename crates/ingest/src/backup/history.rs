@@ -14,6 +14,7 @@ use super::backlogs::Backlog;
 use super::saved::Saved;
 use crate::applied_rules::AppliedRules;
 use crate::rules::Rules;
+use crate::rules::alerts::{AlertScopes, scopes_of};
 
 /// What the backup's journal says about the writer of one collection.
 #[derive(Default)]
@@ -263,7 +264,11 @@ impl<'a> History<'a> {
                 if record.index > self.snapshot_index {
                     let last_id = record.applied.progress.last_id();
                     let now = record.applied.time_ms.cast_signed();
-                    series.repeat_alerts(&rules.alerts(), last_id, now)?;
+                    series.repeat_alerts(
+                        &rules.alerts(&record.applied.alert_scopes),
+                        last_id,
+                        now,
+                    )?;
                 }
             }
             count += 1;
@@ -290,8 +295,18 @@ impl<'a> History<'a> {
     ) -> Result<(), Error> {
         let cutoffs = rules.rollup_cutoffs(time_ms);
         if let Some(settings) = rules.series_settings() {
-            series.configure(&settings)?;
-            series.define_alerts(&rules.alerts(), 0, time_ms.cast_signed())?;
+            let state = series.configure(&settings)?;
+            let last = self
+                .writer
+                .records
+                .iter()
+                .rfind(|record| record.precedes_restore_point);
+            let definitions = match (last, state.alerts()) {
+                (Some(record), _) => rules.alerts(&record.applied.alert_scopes),
+                (None, Some(stored)) => rules.alerts(&scopes_of(stored.definitions())),
+                (None, None) => rules.alerts(&AlertScopes::new()),
+            };
+            series.define_alerts(&definitions, 0, time_ms.cast_signed())?;
             series.repeat_ends_of_silences(self.stored_id)?;
             series.count_all(self.stored_id, cutoffs)?;
         } else if series.state()?.is_some() {

@@ -139,6 +139,10 @@ def test_a_preview_shows_readings_and_refuses_wrong_rules(node):
     api = node().api()
     for rule, payload, readings, note in [
         ({}, b" -04.50\r\n\0\0", {"7 payload": -4.5}, ""),
+        ({}, b"\xef\xbb\xbf+4", {"7 payload": 4}, ""),
+        ({}, {"_outer": 1, "_senml": {"a": 2}}, {"7 _outer": 1, "7 _senml.a": 2}, ""),
+        ({}, {"payload": "007"}, {}, "`text_numbers`"),
+        ({"alerts": [{"name": "dead", "silent_seconds": 9}]}, b"007", {"7 payload": 7}, ""),
         ({}, {"c": "4"}, {}, "`text_numbers`"),
         ({"text_numbers": False}, {"c": "4"}, {}, ""),
         ({"text_numbers": True, "topic_levels": "{room}"}, {"c": "+4", "d": "inf", "e": ""}, {"7 c": 4}, ""),

@@ -159,6 +159,60 @@ def test_a_limit_applies_only_to_the_messages_of_its_rule(node, has_gateway):
         ("probe", "gw/probe")]
 
 
+def test_limits_and_silences_follow_the_routing_of_several_rules(node, sink, tmp_path):
+    own = node(**sink)
+    api = own.api()
+    api.post("bindings/%2F/e/amq.direct/e/amq.fanout", {"routing_key": "bound"})
+    sources = {"door": {"exchange": "amq.topic", "binding_key": "site.#.door", "fields": [{"name": "open"}]},
+               "fridge": {"exchange": "amq.topic", "binding_key": "site.#.fridge"},
+               "fanout": {"exchange": "amq.fanout", "binding_key": "ignored"},
+               "star": {"exchange": "amq.direct", "binding_key": "a*b"},
+               "empty": {"exchange": "amq.direct", "binding_key": ""},
+               "gateway": {"topic": "gw", "device_field": "id"}, "plain": {"topic": "gw"},
+               "probe": {"topic": "gw/+"}, "dot": {"exchange": "amq.topic", "binding_key": "gw.*"}}
+    for name, source in sources.items():
+        alerts = [WARM | {"name": f"warm {name}", "for_seconds": 0}, {"name": f"dead {name}", "silent_seconds": 1}]
+        api.put(f"ingest-rules/%2F/{name}", {"collection": "readings", "series": True, "alerts": alerts} | source)
+    until(lambda: len(api.get(f"{AT}/excursions")["alerts"]) == 2 * len(sources))
+    payload = json.dumps({"id": "a", "celsius": 9})
+    for kind, key in ("topic", "site.a.fridge"), ("fanout", "van"), ("direct", "bound"), ("direct", "a*b"):
+        api.post(path("exchanges", "/", f"amq.{kind}", "publish"), message(key, payload))
+    send(own, [("gw", payload.encode()), ("gw/1.2", payload.encode())])
+    expected = {f"{kind} {device}" for kind in ("warm", "dead") for device in (
+        "fridge site.a.fridge", "fanout van", "fanout bound", "star a*b", "gateway gw/a", "plain gw/a",
+        "probe gw/1.2", "dot gw/1.2")}
+
+    def raised():
+        return {f"{one['alert']} {one['topic']}" for one in api.get(f"{AT}/excursions")["excursions"]}
+
+    until(lambda: raised() >= expected)
+    assert raised() == expected
+    if not sink:
+        menzil("backup", tmp_path / "backup", "--data-dir", own.data)
+        restore(own, tmp_path / "backup", "restored")
+        api = own.api()
+        until(lambda: raised() >= expected)
+        assert raised() == expected
+        assert not any(one.get("withdrawn") for one in api.get(f"{AT}/excursions")["excursions"])
+
+
+def test_an_alert_ends_if_its_collection_is_deleted_and_created_again(node, receiver):
+    own = start(node, {"alert_url": receiver.url})
+    api = own.api()
+    for device in "a", "b":
+        send(own, by_minute(device, [9, 9]))
+        receiver.wait(f"{COLLECTION}:warm:cold/{device}")
+    receiver.status = lambda _: 503
+    api.delete("ingest-rules/%2F/readings")
+    api.delete("collections/%2F/readings")
+    api.put("ingest-rules/%2F/readings", RULE)
+    until(lambda: api.get(f"{AT}/excursions")["alerts"])
+    # The new collection's feed replaces the old one within a second.
+    time.sleep(1)
+    receiver.status = lambda _: 200
+    receiver.wait(f"{COLLECTION}:warm:cold/a", "resolved")
+
+
 def test_many_changes_of_one_device_do_not_delay_another(node, receiver):
     own = start(node, {"alert_url": receiver.url}, split=True, device_field="id", alerts=[WARM | {"for_seconds": 0}])
     batch = [{"id": "door" if number < 300 else "van", "ts": at(5 * number), "celsius": 4 if number % 2 else 9}

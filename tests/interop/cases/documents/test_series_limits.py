@@ -86,6 +86,8 @@ def test_silence_is_noticed_after_the_clock_was_ahead(node, sink, monkeypatch, u
     assert arrivals == [one["_received_at"] for one in documents(own.api())]
     set_rule(own, alerts=[{"name": "dead", "silent_seconds": 1}])
     until(lambda: len(own.api().get(f"{AT}/excursions")["excursions"]) == 2, limit=60)
+    send(own, one_each({"temp": 2}, topic="site/a/before"))
+    assert [one["value"] for one in own.api().get(f"{AT}/latest", field="temp")] == [2, 1]
 
 
 def test_one_device_gets_only_its_share(node, sink, until):

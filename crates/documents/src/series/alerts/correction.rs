@@ -47,7 +47,9 @@ impl Tables<'_> {
             let own = [first.id, peak.id, last.id];
             run.deleted_ids
                 .extend(own.into_iter().filter(|id| ids.contains(id)));
-            !run.deleted_ids.is_empty() && run.condition.silence_ms().is_none()
+            !run.deleted_ids.is_empty()
+                && run.condition.silence_ms().is_none()
+                && run.clock.is_none()
         });
         alerts.has_marked_runs |= !runs.is_empty();
         state.details.alerts = Some(alerts);

@@ -1,10 +1,10 @@
 //! The definition of an alert, as it is stored with a collection's series.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::document::{Row, filter_matches, leaves};
+use crate::document::{Row, filter_matches, key_matches, leaves};
 
 /// One condition of an ingest rule's alert. An alert with two limits has two definitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,8 +25,9 @@ pub struct Definition {
     pub message_filter: Option<String>,
     /// Whether the topics are routing keys, whose dots count as slashes.
     pub has_routing_keys: bool,
-    /// The exchanges that only other rules name. Any other exchange can be bound to this rule's.
-    pub other_exchanges: BTreeSet<String>,
+    /// The exchanges that only other rules name, each with filters for the messages that it can
+    /// pass on to this rule's exchange.
+    pub other_exchanges: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// What raises an alert.
@@ -58,25 +59,28 @@ impl Definition {
 
     /// Whether a document belongs to this definition's rule.
     pub(super) fn selects_document(&self, row: &Row) -> bool {
-        if !self.other_exchanges.is_empty() {
-            let origin = leaves::text_at(&row.doc, "_exchange");
-            if self
-                .other_exchanges
-                .contains(origin.as_deref().unwrap_or(Self::MQTT_EXCHANGE))
-            {
-                return false;
-            }
-        }
-        self.matches(self.message_filter.as_deref(), &row.topic)
+        let exchange = if self.other_exchanges.is_empty() {
+            None
+        } else {
+            leaves::text_at(&row.doc, "_exchange")
+        };
+        self.selects_message(
+            exchange.as_deref().unwrap_or(Self::MQTT_EXCHANGE),
+            &row.topic,
+        )
+    }
+
+    pub(super) fn selects_message(&self, exchange: &str, topic: &str) -> bool {
+        let is_routed = self
+            .other_exchanges
+            .get(exchange)
+            .is_none_or(|filters| filters.iter().any(|filter| key_matches(filter, topic)));
+        is_routed && self.matches(self.message_filter.as_deref(), topic)
     }
 
     fn matches(&self, filter: Option<&str>, topic: &str) -> bool {
         match filter {
-            // A slash is part of a word, unless the binding key has it too or a device follows.
-            Some(filter) if self.has_routing_keys => {
-                words_match(filter, topic.split('.'))
-                    || words_match(filter, topic.split(['.', '/']))
-            }
+            Some(filter) if self.has_routing_keys => key_matches(filter, topic),
             Some(filter) => filter_matches(filter, topic),
             None => true,
         }
@@ -114,31 +118,6 @@ impl Condition {
             Self::Above(_) => value > other,
             Self::Below(_) => value < other,
             Self::SilentSeconds(_) => false,
-        }
-    }
-}
-
-/// Matches a routing key. As in a binding key, `#` can stand for words anywhere in the filter.
-fn words_match<'a>(filter: &str, mut words: impl Iterator<Item = &'a str> + Clone) -> bool {
-    let mut levels = filter.split('/');
-    // The levels after the last `#`, and the words after those for which it stands.
-    let mut retry = None;
-    loop {
-        let level = levels.next();
-        if level == Some("#") {
-            retry = Some((levels.clone(), words.clone()));
-            continue;
-        }
-        let Some(word) = words.next() else {
-            return level.is_none();
-        };
-        if level != Some("+") && level != Some(word) {
-            let Some((later_levels, later_words)) = &mut retry else {
-                return false;
-            };
-            later_words.next();
-            levels.clone_from(later_levels);
-            words.clone_from(later_words);
         }
     }
 }

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use super::clock::Clock;
 use super::definition::Definition;
 use super::neighbours::{self, Lookup};
 use super::run::{Run, Span};
@@ -15,7 +16,7 @@ use crate::Error;
 use crate::document::Row;
 use crate::series::state::State;
 use crate::series::summary::Reading;
-use crate::series::tables::Tables;
+use crate::series::tables::{Entry, Tables};
 
 /// The number of series whose runs one statement reads.
 const SERIES_PER_SELECT: usize = 256;
@@ -39,6 +40,8 @@ struct Candidate<'a> {
     topic: &'a str,
     field: &'a str,
     number: i64,
+    /// When the last of the new readings arrived.
+    arrival: i64,
     /// The numbers of the limits that the new readings exceed.
     exceeded: Vec<u64>,
     /// The new readings, sorted.
@@ -52,6 +55,7 @@ struct Check<'a> {
     definition: &'a Definition,
     /// The stored runs that do not end before the new readings, sorted.
     runs: Vec<Run>,
+    clock: Clock,
 }
 
 impl Evaluator {
@@ -94,19 +98,19 @@ impl Evaluator {
     }
 
     /// Evaluates the collected readings. Call it after storing their series, and before adding
-    /// them to the rollups. `names` has the topic and field for each position, and `numbers` has
+    /// them to the rollups. `entries` has the series for each position, and `numbers` has
     /// the series' numbers.
-    pub(in crate::series) fn flush<'a>(
+    pub(in crate::series) fn flush(
         &mut self,
         tables: &mut Tables<'_>,
         state: &mut State,
-        names: impl Iterator<Item = (&'a str, &'a str)>,
+        entries: &[Entry<'_>],
         numbers: &[Option<i64>],
     ) -> Result<(), Error> {
         let Some(&(_, last)) = self.readings.last() else {
             return Ok(());
         };
-        let candidates = self.take_candidates(tables, names, numbers)?;
+        let candidates = self.take_candidates(tables, entries, numbers)?;
         let mut checks = Vec::new();
         // A statement reads from the earliest time of its series, so those must be similarly late.
         let lateness = |series: &Candidate<'_>| {
@@ -116,8 +120,11 @@ impl Evaluator {
         for chunk in groups.flat_map(|group| group.chunks(SERIES_PER_SELECT)) {
             checks.extend(self.read_checks(tables, chunk)?);
         }
-        let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
-        neighbours::read(tables, state, &mut lookups)?;
+        let latest = if checks.is_empty() {
+            HashMap::new()
+        } else {
+            neighbours::read_latest(tables, checks.iter().map(|check| check.series.number))?
+        };
 
         let Some(alerts) = &mut state.details.alerts else {
             return Ok(());
@@ -126,6 +133,22 @@ impl Evaluator {
         let revision = alerts.revision;
         let added_runs = alerts.added_runs;
         let mut runs = Vec::new();
+        checks.retain_mut(|check| {
+            let Some(latest) = latest.get(&check.series.number) else {
+                return false;
+            };
+            runs.extend(check.update_clock(*latest, alerts));
+            let earlier = check.take_run_before_step(alerts);
+            let is_continued = earlier.as_ref().is_some_and(Run::is_firing);
+            runs.extend(earlier);
+            !is_continued
+        });
+        let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
+        neighbours::read(tables, state, &mut lookups)?;
+
+        let Some(alerts) = &mut state.details.alerts else {
+            return Ok(());
+        };
         for (check, lookup) in checks.into_iter().zip(&lookups) {
             runs.extend(check.apply(lookup, alerts));
         }
@@ -137,7 +160,7 @@ impl Evaluator {
     fn take_candidates<'a>(
         &mut self,
         tables: &mut Tables<'_>,
-        names: impl Iterator<Item = (&'a str, &'a str)>,
+        entries: &[Entry<'a>],
         numbers: &[Option<i64>],
     ) -> Result<Vec<Candidate<'a>>, Error> {
         let readings = std::mem::take(&mut self.readings);
@@ -154,7 +177,8 @@ impl Evaluator {
 
         let mut candidates = Vec::new();
         let mut indexes = Vec::with_capacity(numbers.len());
-        for (position, ((topic, field), number)) in names.zip(numbers).enumerate() {
+        for (position, (entry, number)) in entries.iter().zip(numbers).enumerate() {
+            let Entry { topic, field, .. } = *entry;
             let has_limit = self
                 .limits
                 .iter()
@@ -173,6 +197,7 @@ impl Evaluator {
                     topic,
                     field,
                     number,
+                    arrival: entry.arrival.time,
                     exceeded,
                     readings: Vec::new(),
                 });
@@ -227,6 +252,7 @@ impl Evaluator {
                     number: *number,
                     definition,
                     runs,
+                    clock: Clock::default(),
                 };
                 if !check.runs.is_empty() || series.exceeded.contains(number) {
                     checks.push(check);
@@ -248,6 +274,77 @@ impl Candidate<'_> {
 impl<'a> Check<'a> {
     fn is_out_of_range(&self, reading: Reading) -> bool {
         self.definition.condition.is_out_of_range(reading.value)
+    }
+
+    /// Takes the clock's state out of the stored runs, and updates it. Returns its row.
+    fn update_clock(&mut self, latest: Reading, alerts: &mut AlertState) -> Option<Run> {
+        let series = self.series;
+        let stored = self
+            .runs
+            .extract_if(.., |run| run.clock.is_some())
+            .max_by_key(|run| (run.clock.map(|clock| clock.first_id), run.revision));
+        self.clock = stored
+            .as_ref()
+            .and_then(|run| run.clock)
+            .unwrap_or_default();
+        let newest = *series.readings.iter().max_by_key(|reading| reading.id)?;
+        let known = || self.runs.iter().flat_map(|run| run.span.readings());
+        if known().any(|old| {
+            old.id >= self.clock.first_id && newest.follows_clock_step(old, series.arrival)
+        }) {
+            self.clock.restart(&series.readings);
+        } else {
+            self.clock.observe(&series.readings, series.arrival, latest);
+        }
+
+        let old_end = stored.as_ref().and_then(|run| run.span.end);
+        let end = known()
+            .chain(old_end)
+            .chain([latest])
+            .max_by_key(|reading| reading.time);
+        if !self.clock.is_irregular() || end == Some(newest) {
+            return None;
+        }
+        let span = Span {
+            end,
+            ..Span::new(newest)
+        };
+        let mut row = stored
+            .unwrap_or_else(|| Run::new(self.number, self.definition, series.topic, span, alerts));
+        row.clock = Some(self.clock);
+        row.update(span, false, alerts);
+        Some(row)
+    }
+
+    /// Removes the runs from before the clock was set back, and returns the one that had not ended.
+    /// If it is firing, it continues until a reading is in range.
+    fn take_run_before_step(&mut self, alerts: &mut AlertState) -> Option<Run> {
+        let mut run = self
+            .runs
+            .extract_if(.., |run| run.span.first.id < self.clock.first_id)
+            .filter(|run| run.span.end.is_none())
+            .max_by_key(|run| run.id)?;
+        if !run.is_excursion {
+            run.withdraw(0, alerts);
+            return Some(run);
+        }
+        let mut span = run.span;
+        for reading in &self.series.readings {
+            let reading = Reading {
+                time: reading.time.max(span.last.time),
+                ..*reading
+            };
+            if !self.is_out_of_range(reading) {
+                span.end = Some(reading);
+                break;
+            }
+            span.last = reading;
+            if run.condition.is_beyond(reading.value, span.peak.value) {
+                span.peak = reading;
+            }
+        }
+        run.update(span, true, alerts);
+        Some(run)
     }
 
     /// Returns the stored span that contains a reading's time.
@@ -284,9 +381,15 @@ impl<'a> Check<'a> {
         let mut readings = self.series.readings.clone();
         readings.extend(self.runs.iter().flat_map(|run| run.span.readings()));
         // Other neighbours that are out of range belong to earlier runs, or precede the alert.
-        readings.extend(neighbours.iter().filter(|reading| {
-            !self.is_out_of_range(**reading) || self.span_at(**reading).is_some()
-        }));
+        readings.extend(
+            neighbours
+                .iter()
+                .chain(&self.clock.latest)
+                .filter(|reading| {
+                    reading.id >= self.clock.first_id
+                        && (!self.is_out_of_range(**reading) || self.span_at(**reading).is_some())
+                }),
+        );
         readings.sort_by_key(|reading| reading.order());
         Span::find_all(&readings, self.definition.condition)
     }

@@ -181,27 +181,31 @@ impl<'a> Lookup<'a> {
     }
 }
 
-impl Search<'_, '_> {
-    fn read_latest(&mut self, lookups: &[&mut Lookup<'_>]) -> Result<HashMap<i64, Reading>, Error> {
-        let select = format!(
-            "SELECT {LATEST_SELECT_LIST}, series FROM {} WHERE series IN ({})",
-            self.tables.series,
-            sql_list(lookups.iter().map(|lookup| lookup.series))
+/// Returns the latest readings of one or more series, by their numbers.
+pub(super) fn read_latest(
+    tables: &mut Tables<'_>,
+    numbers: impl Iterator<Item = i64>,
+) -> Result<HashMap<i64, Reading>, Error> {
+    let select = format!(
+        "SELECT {LATEST_SELECT_LIST}, series FROM {} WHERE series IN ({})",
+        tables.series,
+        sql_list(numbers)
+    );
+    let mut latest = HashMap::new();
+    tables.db.select(&select, None, &mut |row| {
+        latest.insert(
+            row.integer(LATEST_COLUMNS)?,
+            tables::reading_from_row(row, 0)?,
         );
-        let mut latest = HashMap::new();
-        self.tables.db.select(&select, None, &mut |row| {
-            latest.insert(
-                row.integer(LATEST_COLUMNS)?,
-                tables::reading_from_row(row, 0)?,
-            );
-            Ok(())
-        })?;
-        Ok(latest)
-    }
+        Ok(())
+    })?;
+    Ok(latest)
+}
 
+impl Search<'_, '_> {
     /// Reads the rollups, with one statement for all series that need the same periods.
     fn read_rollups(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
-        let latest = self.read_latest(lookups)?;
+        let latest = read_latest(self.tables, lookups.iter().map(|lookup| lookup.series))?;
         let mut groups = BTreeMap::new();
         for lookup in lookups {
             if let Some(latest) = latest.get(&lookup.series) {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::clock::Clock;
 use super::definition::{Condition, Definition};
 use super::state::AlertState;
 use crate::series::summary::Reading;
@@ -28,6 +29,9 @@ pub(super) struct Run {
     /// The documents of the span that have been deleted, until it is corrected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) deleted_ids: Vec<i64>,
+    /// If this is set, the row only records the state of the device's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) clock: Option<Clock>,
 }
 
 /// The readings that delimit a run. Those of a silence are arrivals, and have no values.
@@ -65,6 +69,7 @@ impl Run {
             resolved: 0,
             revision: id,
             deleted_ids: Vec::new(),
+            clock: None,
         }
     }
 
@@ -173,16 +178,11 @@ impl Span {
         duration.max(self.stopped_clock_ms()) / 1000 >= seconds.cast_signed()
     }
 
-    /// Returns for how long readings with one time have arrived. Repeats of one reading give 0.
+    /// Returns for how long readings with one time have arrived.
     fn stopped_clock_ms(&self) -> i64 {
-        let Self {
-            first, peak, last, ..
-        } = self;
-        let has_changed = [peak, last]
-            .iter()
-            .any(|other| other.value.total_cmp(&first.value).is_ne());
+        let Self { first, last, .. } = self;
         let is_late = self.end.is_some_and(|end| end.id < last.id);
-        if first.time == last.time && has_changed && !is_late {
+        if first.time == last.time && !is_late {
             (last.id - first.id) / 1000
         } else {
             0

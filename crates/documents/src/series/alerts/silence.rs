@@ -1,11 +1,16 @@
 //! Starts and ends the silences of devices, by the arrival times of their series.
+//!
+//! The silence of another rule's device is stored as a run that is no excursion, because the
+//! documents that show its rule can expire.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::definition::Definition;
 use super::run::{Run, Span};
 use super::state::AlertState;
+use super::table::sql_list;
 use crate::Error;
 use crate::series::Series;
 use crate::series::arrivals::{Arrival, ID_AHEAD_MS_MAX};
@@ -15,6 +20,9 @@ use crate::sink::transaction::Record;
 
 /// An arrival that is further in the future was recorded with another clock.
 const CLOCK_TOLERANCE_MS: i64 = 10 * ID_AHEAD_MS_MAX;
+
+/// The number of documents whose origin one statement reads.
+const DOCUMENTS_PER_SELECT: usize = 4096;
 
 /// A time in which the broker accepted readings, all of which the series now include.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,9 +113,8 @@ fn start_silences(
     now: i64,
     rows_max: u64,
 ) -> Result<(Vec<Run>, i64), Error> {
-    let firing: HashSet<_> = runs
+    let known: HashSet<_> = runs
         .iter()
-        .filter(|run| run.is_firing())
         .map(|run| (run.definition, run.topic.as_str()))
         .collect();
     let mut started = Vec::new();
@@ -119,42 +126,88 @@ fn start_silences(
         // This covers the devices that are new or silent now.
         next_due = next_due.min(coverage.to + length);
         let earliest_due = alerts.uptime.earliest_due(number, length);
-        for (topic, mut last) in last_arrivals(tables, |topic, field| {
+        let mut silent = Vec::new();
+        for (topic, arrivals) in last_arrivals(tables, |topic, field| {
             definition.selects_field(field) && definition.selects_topic(topic)
         })? {
-            if firing.contains(&(number, topic.as_str())) {
+            if known.contains(&(number, topic.as_str())) {
                 continue;
             }
+            let mut last = arrivals.iter().copied().max().unwrap_or_default();
             if last.time > now + CLOCK_TOLERANCE_MS {
                 // The clock has been set back since, which takes a restart or a new leader.
                 last.time = coverage.from;
             }
             let span = Span::new(to_reading(last));
             let due = earliest_due.max(span.first.time + length);
-            if due > coverage.to || started.len() as u64 >= rows_max {
+            if due > coverage.to || (started.len() + silent.len()) as u64 >= rows_max {
                 next_due = next_due.min(due);
                 continue;
             }
-            let mut run = Run::new(number, &definition, &topic, span, alerts);
-            run.update(span, true, alerts);
+            silent.push((
+                Run::new(number, &definition, &topic, span, alerts),
+                arrivals,
+            ));
+        }
+
+        let ids: Vec<_> = silent
+            .iter()
+            .flat_map(|(_, arrivals)| arrivals)
+            .map(|arrival| arrival.id)
+            .collect();
+        let foreign = documents_of_other_rules(tables, &definition, &ids)?;
+        for (mut run, arrivals) in silent {
+            let is_own = arrivals
+                .iter()
+                .any(|arrival| !foreign.contains(&arrival.id));
+            run.update(run.span, is_own, alerts);
             started.push(run);
         }
     }
     Ok((started, next_due))
 }
 
-/// Returns the arrival of each topic's last document that has a reading of a selected series.
+/// Returns those of the ids whose documents exist and do not belong to the definition's rule.
+fn documents_of_other_rules(
+    tables: &mut Tables<'_>,
+    definition: &Definition,
+    ids: &[i64],
+) -> Result<HashSet<i64>, Error> {
+    let mut foreign = HashSet::new();
+    if definition.other_exchanges.is_empty() && definition.filter == definition.message_filter {
+        return Ok(foreign);
+    }
+    for ids in ids.chunks(DOCUMENTS_PER_SELECT) {
+        let select = format!(
+            "SELECT id, coalesce(doc ->> '_exchange', '{}'), topic FROM {} WHERE id IN ({})",
+            Definition::MQTT_EXCHANGE,
+            tables.db.table(tables.name.as_str()),
+            sql_list(ids.iter().copied())
+        );
+        tables.db.select(&select, None, &mut |row| {
+            if !definition.selects_message(row.text(1)?, row.text(2)?) {
+                foreign.insert(row.integer(0)?);
+            }
+            Ok(())
+        })?;
+    }
+    Ok(foreign)
+}
+
+/// Returns the last arrivals of each topic's selected series.
 fn last_arrivals(
     tables: &mut Tables<'_>,
     is_selected: impl Fn(&str, &str) -> bool,
-) -> Result<HashMap<String, Arrival>, Error> {
+) -> Result<HashMap<String, Vec<Arrival>>, Error> {
     let select = select_arrivals(tables)?;
-    let mut arrivals: HashMap<String, Arrival> = HashMap::new();
+    let mut arrivals: HashMap<String, Vec<Arrival>> = HashMap::new();
     tables.db.select(&select, None, &mut |row| {
         let topic = row.text(0)?;
         if is_selected(topic, row.text(1)?) {
-            let last = arrivals.entry(topic.to_owned()).or_default();
-            *last = arrival_from_row(row)?.max(*last);
+            arrivals
+                .entry(topic.to_owned())
+                .or_default()
+                .push(arrival_from_row(row)?);
         }
         Ok(())
     })?;
