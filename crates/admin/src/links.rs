@@ -155,7 +155,7 @@ impl fmt::Display for LinkEnd {
             (Some(name), _) => write!(f, "exchange '{}' ", Escaped(name.as_bytes()))?,
             (None, Some(name)) => write!(f, "queue '{}' ", Escaped(name.as_bytes()))?,
             (None, None) if menzil_base::is_http_url(&self.uri) => {
-                f.write_str("the HTTP server ")?
+                f.write_str("the HTTP server ")?;
             }
             (None, None) => f.write_str("its own exchange ")?,
         }

@@ -142,7 +142,7 @@ fn is_allowed(check: Result<(), Denial>) -> Result<bool, Denial> {
     match check {
         Ok(()) => Ok(true),
         Err(Denial::Refused(_)) => Ok(false),
-        Err(Denial::Unreachable) => Err(Denial::Unreachable),
+        Err(denial @ Denial::Unreachable) => Err(denial),
     }
 }
 

@@ -87,9 +87,8 @@ fn is_serious(reason: Reason) -> bool {
 fn source_name(key: &DiscardKey) -> &[u8] {
     match &key.source {
         Source::Session(client_id) => client_id,
-        Source::Queue(name) | Source::Exchange(name) => name.as_bytes(),
+        Source::Queue(name) | Source::Exchange(name) | Source::Collection(name) => name.as_bytes(),
         Source::Topic(topic) => topic,
-        Source::Collection(name) => name.as_bytes(),
         Source::Others => key.virtual_host.as_bytes(),
     }
 }

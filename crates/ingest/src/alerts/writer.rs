@@ -86,7 +86,7 @@ impl AlertWriter {
             self.next_match = None;
             self.are_all_matched = false;
             with_status(target, |status| {
-                status.unmatched.retain(|old| definitions.contains(old))
+                status.unmatched.retain(|old| definitions.contains(old));
             });
         }
 

@@ -69,7 +69,7 @@ impl Skips {
             let topic = reader.topic();
             let mut has_readings = false;
             reader.explain(&mut |_, _| has_readings = true, &mut |field, skip| {
-                self.add(skip, field, &topic)
+                self.add(skip, field, &topic);
             });
             if has_readings && reader.rule().device_field.is_none() {
                 self.look_for_devices(&reader, row);

@@ -24,6 +24,10 @@ impl Series<'_> {
         let state = match self.state()? {
             Some(state) => state,
             None if definitions.is_empty() => return Ok(()),
+            #[expect(
+                clippy::redundant_closure_for_method_calls,
+                reason = "the method is not generic over the lifetime"
+            )]
             None => self.write(|tables| tables.state_or_create())?,
         };
         let checked_id = state.alerts().map_or(0, |alerts| alerts.checked_id);

@@ -31,7 +31,7 @@ fn mask_http_key(key: &str, value: &mut Value) {
     match (key.replace('_', "-").as_str(), value) {
         (_, Value::Null) => {}
         ("dest-headers", Value::Object(headers)) => {
-            headers.values_mut().for_each(|value| *value = MASK.into())
+            headers.values_mut().for_each(|value| *value = MASK.into());
         }
         ("dest-headers" | "dest-signature-secret", value) => *value = MASK.into(),
         ("dest-uri", Value::Array(urls)) => {
