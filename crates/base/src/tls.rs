@@ -26,9 +26,9 @@ use tokio_rustls::TlsAcceptor;
 
 pub use bridge::BridgeTls;
 pub use certificate::Certificate;
-pub use client::{ClientOptions, alert_config};
 #[cfg(feature = "otlp")]
 pub(crate) use client::collector_config;
+pub use client::{ClientOptions, alert_config};
 pub use details::TlsDetails;
 pub use failure::describe_failure;
 pub use link::LinkTls;

@@ -11,6 +11,9 @@ use parking_lot::{Condvar, Mutex};
 
 /// A claim stops counting after this time, so that a stalled database stops no other writer.
 const TURN_MAX: Duration = Duration::from_secs(5);
+/// A waiting writer delays the other collections of its virtual host, whose queries wait for only
+/// five seconds. After this time, it reads its message regardless of the limit.
+const WAIT_MAX: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -32,8 +35,8 @@ struct Claim {
 }
 
 impl LargeReads {
-    /// Returns a permit once the earlier claims leave room for `bytes`, or none of them is left.
-    /// Without `may_wait`, returns `None` instead of waiting.
+    /// Returns a permit once the earlier claims leave room for `bytes`, or none of them is left,
+    /// or after [`WAIT_MAX`]. Without `may_wait`, returns `None` instead of waiting.
     pub(crate) fn acquire(
         self: &Arc<Self>,
         bytes: u64,
@@ -43,9 +46,13 @@ impl LargeReads {
         let mut claims = self.claims.lock();
         let number = claims.last_key_value().map_or(0, |(last, _)| last + 1);
         let claim = |expires_at| Claim { bytes, expires_at };
+        let deadline = Instant::now() + WAIT_MAX;
         while bytes_before(&claims, number, Instant::now()) > bytes_max.saturating_sub(bytes) {
             if !may_wait {
                 return None;
+            }
+            if Instant::now() >= deadline {
+                break;
             }
             claims.insert(number, claim(None));
             self.released.wait_for(&mut claims, CHECK_INTERVAL);
@@ -85,9 +92,10 @@ mod tests {
         set_expiry(None);
         assert!(reads.acquire(1, 10, false).is_none());
         assert!(reads.acquire(1, 21, false).is_some());
+        assert!(reads.acquire(1, 10, true).is_some(), "a wait has an end");
 
         set_expiry(Some(Instant::now()));
-        assert!(reads.acquire(20, 10, true).is_some());
+        assert!(reads.acquire(20, 10, false).is_some());
         drop(first);
         assert!(reads.claims.lock().is_empty());
     }
