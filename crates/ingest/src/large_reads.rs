@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 /// A claim stops counting after this time, so that a stalled database stops no other writer.
 const TURN_MAX: Duration = Duration::from_secs(5);
 /// A waiting writer delays the other collections of its virtual host, whose queries wait for only
-/// five seconds. After this time, it reads its message regardless of the limit.
+/// five seconds. After this time, it gives up until its next turn.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -35,8 +35,8 @@ struct Claim {
 }
 
 impl LargeReads {
-    /// Returns a permit once the earlier claims leave room for `bytes`, or none of them is left,
-    /// or after [`WAIT_MAX`]. Without `may_wait`, returns `None` instead of waiting.
+    /// Returns a permit once the earlier claims leave room for `bytes`, or none of them is left.
+    /// Returns `None` after [`WAIT_MAX`] or, without `may_wait`, instead of waiting.
     pub(crate) fn acquire(
         self: &Arc<Self>,
         bytes: u64,
@@ -48,11 +48,9 @@ impl LargeReads {
         let claim = |expires_at| Claim { bytes, expires_at };
         let deadline = Instant::now() + WAIT_MAX;
         while bytes_before(&claims, number, Instant::now()) > bytes_max.saturating_sub(bytes) {
-            if !may_wait {
+            if !may_wait || Instant::now() >= deadline {
+                claims.remove(&number);
                 return None;
-            }
-            if Instant::now() >= deadline {
-                break;
             }
             claims.insert(number, claim(None));
             self.released.wait_for(&mut claims, CHECK_INTERVAL);
@@ -92,7 +90,7 @@ mod tests {
         set_expiry(None);
         assert!(reads.acquire(1, 10, false).is_none());
         assert!(reads.acquire(1, 21, false).is_some());
-        assert!(reads.acquire(1, 10, true).is_some(), "a wait has an end");
+        assert!(reads.acquire(1, 10, true).is_none(), "a wait has an end");
 
         set_expiry(Some(Instant::now()));
         assert!(reads.acquire(20, 10, false).is_some());
