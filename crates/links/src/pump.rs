@@ -37,7 +37,7 @@ use crate::shovel::DROP_UNROUTABLE;
 use crate::spec::{MessageLimit, Queue, Source, UnroutableAction};
 use crate::status::{RateSample, State};
 use crate::task::{Backoff, Context, Side, TaskCommand, sleep_until_or_forever};
-use crate::window::{Refusal, Window};
+use crate::window::{BYTES_MAX, Refusal, Window};
 
 use connect::open_destination;
 use excess::SharedMemoryUsage;
@@ -277,11 +277,12 @@ impl Forwarder {
         if !self.http_failures.awaiting_source.is_empty() {
             return true;
         }
-        let bytes = self.window.excess_bytes();
-        if bytes > 0 && self.source.supports_message_ids() {
+        let bytes = self.window.bytes();
+        let is_from_menzil = self.source.supports_message_ids();
+        self.shared_memory.set(bytes, is_from_menzil);
+        if bytes > BYTES_MAX && is_from_menzil {
             return false;
         }
-        self.shared_memory.set(bytes);
         self.window.has_capacity() && self.shared_memory.has_capacity(&self.cx)
     }
 

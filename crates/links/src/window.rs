@@ -16,7 +16,7 @@ use menzil_core::Publish;
 use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
-/// The bytes that a link may hold regardless of other links.
+/// The most bytes that a link holds from Menzil. From another broker, it may always hold this much.
 pub(crate) const BYTES_MAX: u64 = 16 << 20;
 /// A batch ends with the message that brings it to this size.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
@@ -127,9 +127,9 @@ impl Window {
         self.entries.len() <= self.count_max
     }
 
-    /// Returns the bytes above [`BYTES_MAX`], which count against the memory that all links share.
-    pub(crate) fn excess_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(BYTES_MAX)
+    /// Returns the size of the messages.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(crate) fn in_flight(&self) -> usize {

@@ -351,3 +351,19 @@ def test_secrets_are_hidden_and_survive_an_edit(node, receiver):
                        ("dest-concurrency", 0)]:
         error = json.dumps(api.request("PUT", PARAMETER, {"value": stored | {key: value}}).json)
         assert key in error and "s3cret" not in error
+
+
+def test_stalled_shovels_share_an_eighth_of_the_memory_watermark(node, receiver):
+    here, names = Site(node(memory_high_watermark="128MiB")), "abcd"
+    receiver.answer = lambda _: 503
+    for name in names:
+        here.declare(name, exchange="amq.topic", key="#")
+    here.publish("k", [b"x" * 100_000] * 150, "amq.topic")
+    for name in names:
+        shovel(here, receiver.url, name=name, src_queue=name)
+    until(lambda: all(sum(headers["x-shovel"] == name for _, headers, _ in receiver.requests) > 5 for name in names))
+    # They share 168 messages. Each link can also have a few MiB of its own.
+    assert sum(150 - here.length(name) for name in names) < 400
+    receiver.answer = lambda _: 200
+    for name in names:
+        here.reaches(name, forwarded=150)
