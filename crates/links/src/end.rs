@@ -7,6 +7,7 @@
 
 mod amqp091;
 mod amqp10;
+mod credit;
 mod held;
 mod http;
 mod local;
@@ -363,11 +364,7 @@ impl BrokerConnection {
     /// How many messages may be published now, or why the broker blocks publishers.
     pub(crate) fn publish_capacity(&self) -> Result<usize, &str> {
         match self {
-            Self::Local(end) => Ok(end
-                .client
-                .publish_credit()?
-                .try_into()
-                .unwrap_or(usize::MAX)),
+            Self::Local(end) => Ok(end.publish_credit()?.try_into().unwrap_or(usize::MAX)),
             Self::Tunnel(end) => end.publish_capacity(),
             Self::Amqp091(end) => match end.channel.blocked() {
                 Some(reason) => Err(reason),

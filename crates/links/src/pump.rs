@@ -9,7 +9,6 @@
 
 mod connect;
 mod disconnect;
-mod excess;
 mod handover;
 mod http;
 mod sampling;
@@ -31,16 +30,16 @@ use crate::cause::ErrorCause;
 use crate::end::{BrokerConnection, Event, FOREIGN_BLOCK_TEXT, LinkError};
 use crate::federation::UpstreamBindings;
 use crate::headers::Headers;
+use crate::memory::MemoryShare;
 use crate::pace::Throttle;
 use crate::rewrite::{DeliveryFlags, Peer};
 use crate::shovel::DROP_UNROUTABLE;
 use crate::spec::{MessageLimit, Queue, Source, UnroutableAction};
 use crate::status::{RateSample, State};
 use crate::task::{Backoff, Context, Side, TaskCommand, sleep_until_or_forever};
-use crate::window::{BYTES_MAX, Refusal, Window};
+use crate::window::{Refusal, Window};
 
 use connect::open_destination;
-use excess::SharedMemoryUsage;
 pub use handover::LOCK_QUEUE_PREFIX;
 use handover::OrderCheck;
 use http::HttpFailures;
@@ -97,7 +96,7 @@ pub(crate) struct Forwarder {
     destination: Destination,
     window: Window,
     /// This link's use of the memory that all links share.
-    shared_memory: SharedMemoryUsage,
+    memory: MemoryShare,
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
@@ -268,22 +267,17 @@ impl Forwarder {
         }
     }
 
-    /// Whether there is memory to read more from the source. Beyond the window's own limit, a link
-    /// uses memory that all links share. A link with a Menzil source stops reading instead. That is
-    /// safe even if the connection is lost, because Menzil does not count a link's requeued
-    /// messages as failed deliveries.
+    /// Whether there is memory to read more from the source.
     fn may_read(&mut self) -> bool {
         // The awaited answer can be behind deliveries, whose size the other node limits.
         if !self.http_failures.awaiting_source.is_empty() {
             return true;
         }
-        let bytes = self.window.bytes();
-        let is_from_menzil = self.source.supports_message_ids();
-        self.shared_memory.set(bytes, is_from_menzil);
-        if bytes > BYTES_MAX && is_from_menzil {
-            return false;
+        // A local end counts its deliveries itself, and limits them at their queue.
+        if !matches!(self.source, BrokerConnection::Local(_)) {
+            self.memory.set_bytes(self.window.bytes());
         }
-        self.window.has_capacity() && self.shared_memory.has_capacity(&self.cx)
+        self.window.has_capacity() && self.memory.has_capacity(&self.cx.connect_context.node)
     }
 
     /// Starts or cancels the consumer. A federated queue consumes from its upstream only while it

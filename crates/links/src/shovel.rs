@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::keys::{DefinitionReader, levels, parse_bool, parse_whole_number};
 use crate::rewrite::{ForwardingHeader, ImportTarget, Rewrite};
 use crate::spec::{
-    Consumer, DeleteAfter, Destination, MessageLimit, Options, Queue, Source, Spec,
-    UnroutableAction, shorten_name,
+    Consumer, DEFAULT_PREFETCH, DeleteAfter, Destination, MessageLimit, Options, Queue, Source,
+    Spec, UnroutableAction, shorten_name,
 };
 use crate::uri::{Protocol, Uri, has_http_destination};
 use crate::webhook::{self, Webhook};
@@ -117,7 +117,8 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
         import_into,
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
-    let mut options = Options::parse(&mut keys, "src-prefetch-count")?;
+    let prefetch = default_prefetch(&destination_uris);
+    let mut options = Options::parse(&mut keys, "src-prefetch-count", prefetch)?;
     options.acks_on_publish &= destination_protocol != Protocol::Http;
 
     let ignored_keys = take_ignored_keys(&mut keys, destination_protocol)?;
@@ -134,6 +135,17 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
         lifetime: delete_after,
         ignored_keys,
     })
+}
+
+/// An HTTP shovel takes few messages ahead, because its queue's pause and rate no longer apply to
+/// those.
+fn default_prefetch(destination_uris: &[Uri]) -> u32 {
+    const MESSAGES_PER_REQUEST: usize = 8;
+    destination_uris
+        .first()
+        .and_then(|uri| uri.webhook.as_ref())
+        .and_then(|webhook| u32::try_from(webhook.concurrency * MESSAGES_PER_REQUEST).ok())
+        .unwrap_or(DEFAULT_PREFETCH)
 }
 
 /// Refuses a shovel whose source is the default exchange. This check is separate from parsing,

@@ -12,7 +12,7 @@ use crate::rewrite::Rewrite;
 use crate::uri::{Protocol, Uri};
 use crate::webhook::Webhook;
 
-const DEFAULT_PREFETCH: u32 = 1000;
+pub(crate) const DEFAULT_PREFETCH: u32 = 1000;
 const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// The values of `ack-mode`, each with its value of [`Options::acks_on_publish`].
 const ACK_MODES: [(&str, bool); 3] = [
@@ -163,10 +163,14 @@ pub(crate) enum MessageLimit {
 }
 
 impl Options {
-    pub(crate) fn parse(keys: &mut DefinitionReader, prefetch_key: &str) -> Result<Self, String> {
+    pub(crate) fn parse(
+        keys: &mut DefinitionReader,
+        prefetch_key: &str,
+        default_prefetch: u32,
+    ) -> Result<Self, String> {
         let prefetch = keys
             .take_number(prefetch_key, 0, u32::MAX)?
-            .unwrap_or(DEFAULT_PREFETCH);
+            .unwrap_or(default_prefetch);
         let delay = keys.take_seconds("reconnect-delay")?;
         Ok(Self {
             // A count of 0 means no limit, and becomes the largest count that AMQP allows.

@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 use crate::keys::{DefinitionReader, levels};
 use crate::rewrite::{ForwardingHeader, Rewrite};
 use crate::spec::{
-    self, Consumer, DeleteAfter, Destination, Downstream, Options, Queue, Source, Spec,
-    UnroutableAction,
+    self, Consumer, DEFAULT_PREFETCH, DeleteAfter, Destination, Downstream, Options, Queue, Source,
+    Spec, UnroutableAction,
 };
 use crate::uri::{Protocol, Uri};
 
@@ -100,7 +100,7 @@ impl Upstream {
             exchange: keys.take_nonempty_name("exchange")?,
             queue: keys.take_nonempty_name("queue")?,
             consumer_tag: keys.take_nonempty_name("consumer-tag")?,
-            options: Options::parse(&mut keys, "prefetch-count")?,
+            options: Options::parse(&mut keys, "prefetch-count", DEFAULT_PREFETCH)?,
             hops_max: keys.take_number("max-hops", 1, HOPS_MAX)?.unwrap_or(1),
             queue_arguments,
             trusts_user_id: keys.take_bool("trust-user-id")?,

@@ -16,8 +16,6 @@ use menzil_core::Publish;
 use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
-/// The most bytes that a link holds from Menzil. From another broker, it may always hold this much.
-pub(crate) const BYTES_MAX: u64 = 16 << 20;
 /// A batch ends with the message that brings it to this size.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
 

@@ -62,6 +62,8 @@ pub struct Client {
     outputs: mpsc::UnboundedReceiver<(u64, Output)>,
     /// The output that waits for its commit.
     pending_output: Option<(u64, Output)>,
+    /// Whether reading a delivery returns its credit.
+    returns_credit: bool,
     publish_count: u64,
     confirmed: u64,
     /// This publisher's state in the commit log's fair scheduling of publishers.
@@ -135,6 +137,7 @@ impl Client {
             key,
             outputs,
             pending_output: None,
+            returns_credit: true,
             publish_count: 0,
             confirmed: 0,
             commit_quota: CommitQuota::default(),
@@ -443,8 +446,23 @@ impl Client {
         Ok(0)
     }
 
+    /// Takes all credit from a new client. From then on, only [`Client::change_credit`] gives any.
+    pub fn withhold_credit(&mut self) {
+        self.returns_credit = false;
+        self.change_credit(-self.node.settings.delivery_credit_bytes.0.cast_signed());
+    }
+
+    /// Raises or lowers the credit, which must not exceed `delivery_credit_bytes`.
+    pub fn change_credit(&self, bytes: i64) {
+        if bytes != 0 {
+            self.in_batch(|batch, flush_list| {
+                batch.change_credit(self.key.connection, bytes, flush_list);
+            });
+        }
+    }
+
     fn give_credit(&self, bytes: u64) {
-        if bytes > 0 {
+        if bytes > 0 && self.returns_credit {
             let connection = self.key.connection;
             self.execute(Command::Drained { connection, bytes });
         }

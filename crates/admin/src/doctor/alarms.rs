@@ -190,6 +190,9 @@ const MEMORY_FIX: &str = "Consume the largest queues, or add memory. Purging a q
 const LOW_WATERMARK_FIX: &str = "Consume the largest queues; purging them is faster, and deletes \
     their messages. If the machine has memory to spare, raise the watermark: `menzil ctl \
     set_vm_memory_high_watermark 0.8` (`memory_high_watermark` in the configuration).";
+const LINK_MEMORY_FIX: &str = "Shovels, federation links or bridges hold much of this memory in \
+    messages that their destinations have not accepted. Repair those destinations, or raise \
+    `memory_high_watermark`.";
 const DISK_FIX: &str = "Consume the largest queues, or free space outside the data directory; \
                         deleting its files loses messages. Purging a queue frees space too, and \
                         deletes its messages.";
@@ -252,11 +255,14 @@ fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueue
 fn memory_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
     let used = format_size(usage.memory_used);
     let limit = format_size(usage.memory_limit);
+    let are_links_large = menzil_links::held_bytes() > usage.memory_used / 4;
     Shortage {
         resource: Resource::Memory,
         setting: "memory_high_watermark",
         cause: format!("memory use ({used}) is {relation} the high watermark ({limit})"),
-        fix: if usage.memory_limit < usage.memory_total / 4 * 3 {
+        fix: if are_links_large {
+            LINK_MEMORY_FIX
+        } else if usage.memory_limit < usage.memory_total / 4 * 3 {
             LOW_WATERMARK_FIX
         } else {
             MEMORY_FIX

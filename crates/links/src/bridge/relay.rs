@@ -30,6 +30,7 @@ use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
 use crate::end::LinkError;
+use crate::memory;
 use crate::pace::Throttle;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, RateSample, State};
@@ -72,8 +73,8 @@ pub(super) struct Relay<'a, 'b> {
     send_retained_at: Option<Instant>,
     /// The messages that wait in each direction. They are buffered here, so that a blocked
     /// direction does not hold up the acknowledgements of the other.
-    waiting_out: RateLimitedQueue<SessionOutput>,
-    waiting_in: RateLimitedQueue<Bytes>,
+    waiting_out: RateLimitedQueue<'a, SessionOutput>,
+    waiting_in: RateLimitedQueue<'a, Bytes>,
     /// Limits the incoming messages that are published into a blocked backlog.
     blocked_throttle: Throttle,
 }
@@ -124,10 +125,11 @@ impl<'a, 'b> Relay<'a, 'b> {
         } else {
             Duration::ZERO
         };
+        let node = local.node;
         Self {
             bridge,
             link,
-            node: local.node,
+            node,
             subscriptions: Subscriptions::new(bridge, link, limits, local.is_new),
             local,
             limits,
@@ -141,8 +143,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             refusal: None,
             is_running: false,
             send_retained_at: Some(Instant::now() + delay),
-            waiting_out: RateLimitedQueue::new(bridge.rate_limit),
-            waiting_in: RateLimitedQueue::new(bridge.rate_limit),
+            waiting_out: RateLimitedQueue::new(node, bridge.rate_limit),
+            waiting_in: RateLimitedQueue::new(node, bridge.rate_limit),
             blocked_throttle: Throttle::for_blocked_bytes(),
         }
     }
@@ -377,7 +379,10 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// Publishes the incoming messages that wait, until one of them must be delayed.
     fn publish_waiting(&mut self) -> Result<PublishDelay, LinkError> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
-            if let Some(reason) = self.session.blocked_reason() {
+            if let Some(reason) = self
+                .session
+                .blocked_reason(memory::ignored_alarm(self.node))
+            {
                 return Ok(PublishDelay::blocked(reason.into()));
             }
             if self.session.must_wait_to_publish() {

@@ -2,27 +2,32 @@
 
 use std::collections::VecDeque;
 
+use menzil_node::driver::Node;
 use tokio::time::Instant;
 
+use crate::memory::{MemoryShare, Pool};
 use crate::pace::Throttle;
 
-/// No more messages are taken from the source while this many bytes are waiting.
-const BYTES_MAX: u64 = 16 << 20;
 /// The estimated memory that a queued message uses in addition to its own size.
 const OVERHEAD_BYTES: u64 = 256;
 
-pub(super) struct RateLimitedQueue<T> {
+pub(super) struct RateLimitedQueue<'a, T> {
+    node: &'a Node,
     /// The items, oldest first, each with the number of bytes that was counted for it.
     items: VecDeque<(T, u64)>,
-    bytes: u64,
+    memory: MemoryShare,
+    /// This changes only with the items, so that other links cannot change it between two tests.
+    has_capacity: bool,
     throttle: Throttle,
 }
 
-impl<T> RateLimitedQueue<T> {
-    pub(super) fn new(rate_limit: Option<u32>) -> Self {
+impl<'a, T> RateLimitedQueue<'a, T> {
+    pub(super) fn new(node: &'a Node, rate_limit: Option<u32>) -> Self {
         Self {
+            node,
             items: VecDeque::new(),
-            bytes: 0,
+            memory: MemoryShare::new(Pool::Bridge),
+            has_capacity: true,
             throttle: Throttle::new(rate_limit),
         }
     }
@@ -32,11 +37,16 @@ impl<T> RateLimitedQueue<T> {
     }
 
     pub(super) fn has_capacity(&self) -> bool {
-        self.bytes < BYTES_MAX
+        self.has_capacity
+    }
+
+    fn set_bytes(&mut self, bytes: u64) {
+        self.memory.set_bytes(bytes);
+        self.has_capacity = self.memory.has_capacity(self.node);
     }
 
     pub(super) fn push(&mut self, item: T, bytes: u64) {
-        self.bytes += bytes + OVERHEAD_BYTES;
+        self.set_bytes(self.memory.bytes() + bytes + OVERHEAD_BYTES);
         self.items.push_back((item, bytes + OVERHEAD_BYTES));
     }
 
@@ -52,7 +62,7 @@ impl<T> RateLimitedQueue<T> {
     /// Removes the oldest item, which counts against the rate limit if it `is_message`.
     pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;
-        self.bytes -= bytes;
+        self.set_bytes(self.memory.bytes() - bytes);
         self.throttle.record_sent(is_message(&item).into());
         Some(item)
     }

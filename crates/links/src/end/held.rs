@@ -8,33 +8,20 @@ use menzil_core::{DeadLetterError, TransferError};
 use menzil_model::{DeliveryTag, Message};
 use menzil_node::client::Client;
 
-use crate::window::BYTES_MAX;
-
-/// The approximate memory of a message apart from its content.
-const OVERHEAD_BYTES: u64 = 128;
-
 #[derive(Default)]
 pub(super) struct HeldMessages {
     /// The messages with their delivery tags, in order.
     messages: VecDeque<(u64, Arc<Message>)>,
-    bytes: u64,
 }
 
 impl HeldMessages {
-    /// Whether further deliveries must wait for an acknowledgement.
-    pub(super) fn is_full(&self) -> bool {
-        self.bytes > BYTES_MAX
-    }
-
     pub(super) fn push(&mut self, tag: u64, message: Arc<Message>) {
-        self.bytes += message.total_bytes() + OVERHEAD_BYTES;
         self.messages.push_back((tag, message));
     }
 
     pub(super) fn remove_up_to(&mut self, last_tag: u64) {
-        while let Some((_, message)) = self.messages.pop_front_if(|(tag, _)| *tag <= last_tag) {
-            self.bytes -= message.total_bytes() + OVERHEAD_BYTES;
-        }
+        let count = self.messages.partition_point(|(tag, _)| *tag <= last_tag);
+        self.messages.drain(..count);
     }
 
     /// Dead-letters a delivery, or says why that is not possible.

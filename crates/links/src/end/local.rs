@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
-use menzil_core::{Output, Publish, Reply, Request, Shard};
+use menzil_core::{Output, Publish, Reply, Request, Shard, credit_bytes};
 use menzil_model::{Message, Name};
 use menzil_node::auth::access::{self, Identity, PermissionCheck};
 use menzil_node::auth::users::Tag;
@@ -14,9 +14,11 @@ use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
 
+use super::credit::DeliveryCredit;
 use super::held::HeldMessages;
 use super::{ConnectContext, Event, LinkError};
 use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
+use crate::memory;
 use crate::pace::Throttle;
 
 /// The status of a link that a backlog of another virtual host blocks. It names nothing, because
@@ -33,6 +35,8 @@ pub(crate) struct LocalConnection {
     pub(super) origin: MessageOrigin,
     /// Limits a link that continues although its virtual host has reached its quota.
     quota_throttle: Throttle,
+    /// The limit on deliveries, once the end has started to consume.
+    credit: Option<DeliveryCredit>,
     /// The messages as their queue stores them, if the link may dead-letter them.
     held: Option<HeldMessages>,
     /// This field follows `client`, so that a move waits until the client is closed.
@@ -75,6 +79,7 @@ impl LocalConnection {
             creator: context.creator.clone(),
             origin: MessageOrigin::New,
             quota_throttle: Throttle::for_blocked_bytes(),
+            credit: None,
             held: None,
             admission,
         })
@@ -84,6 +89,7 @@ impl LocalConnection {
     pub(super) async fn reopen_channel(&mut self) -> Result<(), LinkError> {
         let identity = self.identity()?;
         self.client = open_client(&self.node, &self.shard, &identity).await?;
+        self.credit = None;
         Ok(())
     }
 
@@ -112,15 +118,33 @@ impl LocalConnection {
     }
 
     pub(super) async fn send(&mut self, request: Request) -> Result<(), ClientError> {
-        if let Some(held) = &mut self.held
-            && let Request::Ack {
+        match &request {
+            Request::Consume(_) if self.credit.is_none() => {
+                self.credit = Some(DeliveryCredit::new(&self.node, &mut self.client));
+            }
+            Request::Ack {
                 delivery_tag,
                 multiple: true,
-            } = &request
-        {
-            held.remove_up_to(delivery_tag.0);
+            } => self.release_up_to(delivery_tag.0),
+            _ => {}
         }
         self.client.send(request).await
+    }
+
+    fn release_up_to(&mut self, last_tag: u64) {
+        if let Some(held) = &mut self.held {
+            held.remove_up_to(last_tag);
+        }
+        if let Some(credit) = &mut self.credit {
+            credit.record_ack_up_to(last_tag);
+            credit.renew(&self.node, &self.client);
+        }
+    }
+
+    /// How many messages may be published now, or why the node blocks this end.
+    pub(super) fn publish_credit(&self) -> Result<u64, &'static str> {
+        self.client
+            .publish_credit(memory::ignored_alarm(&self.node))
     }
 
     /// Executes a request. Returns the message count for a queue's declaration, and otherwise 0.
@@ -199,13 +223,21 @@ impl LocalConnection {
         &mut self,
         events: &mut Vec<Event>,
     ) -> Result<(), LinkError> {
-        let is_full = self.held.as_ref().is_some_and(HeldMessages::is_full);
+        let receiving = Self::receive_output(&mut self.client, events, |tag, message| {
+            if let Some(credit) = &mut self.credit {
+                credit.record_delivery(tag, credit_bytes(&message));
+            }
+            if let Some(held) = &mut self.held {
+                held.push(tag, message);
+            }
+        });
         tokio::select! {
             biased;
             () = self.admission.wait_for_move() => {}
-            result = Self::receive_output(&mut self.client, self.held.as_mut(), events),
-                if !is_full =>
-            {
+            result = receiving => {
+                if let Some(credit) = &mut self.credit {
+                    credit.renew(&self.node, &self.client);
+                }
                 return result;
             }
         }
@@ -215,8 +247,8 @@ impl LocalConnection {
 
     async fn receive_output(
         client: &mut Client,
-        mut held: Option<&mut HeldMessages>,
         events: &mut Vec<Event>,
+        mut on_delivery: impl FnMut(u64, Arc<Message>),
     ) -> Result<(), LinkError> {
         let mut is_cancelled = false;
         let on_output = |output| match output {
@@ -237,9 +269,7 @@ impl LocalConnection {
                     is_transient: is_transient(consumer_tag.as_bytes()),
                     message: message_to_publish(&message, properties),
                 });
-                if let Some(held) = &mut held {
-                    held.push(delivery_tag.0, message);
-                }
+                on_delivery(delivery_tag.0, message);
             }
             Output::Confirm { sequence, accepted } => {
                 events.push(Event::Confirm {

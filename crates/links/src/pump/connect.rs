@@ -8,12 +8,12 @@ use menzil_core::Request;
 use menzil_model::Name;
 use tokio::time::Instant;
 
-use super::excess::SharedMemoryUsage;
 use super::handover::{self, OrderCheck};
 use super::http::{self, HttpFailures};
 use super::{Destination, Forwarder, is_classic, streams};
 use crate::end::{BrokerConnection, LinkError};
 use crate::federation::{UpstreamBindings, queue_bind_request};
+use crate::memory::{MemoryShare, Pool};
 use crate::namesake;
 use crate::pace::Throttle;
 use crate::rewrite::Peer;
@@ -109,6 +109,7 @@ impl Forwarder {
         Ok(Self {
             cx: Arc::clone(cx),
             source_may_persist_all: source.supports_message_ids() || !is_classic(&queue),
+            memory: MemoryShare::new(memory_pool(cx, &source)),
             has_delivered: false,
             order_check: OrderCheck::default(),
             logged_drops: Vec::new(),
@@ -120,7 +121,6 @@ impl Forwarder {
             link_id: None,
             destination: Destination::Connected(destination),
             window,
-            shared_memory: SharedMemoryUsage::default(),
             backoff,
             retry_at: None,
             http_failures: HttpFailures::default(),
@@ -135,6 +135,16 @@ impl Forwarder {
             moving_end: None,
             rebind_at: Instant::now(),
         })
+    }
+}
+
+fn memory_pool(cx: &Context, source: &BrokerConnection) -> Pool {
+    if source.supports_message_ids() {
+        return Pool::Menzil;
+    }
+    match &cx.spec.rewrite.import_into {
+        Some(target) if target.disconnects_max.is_some() => Pool::OtherBrokerWithReserve,
+        Some(_) | None => Pool::OtherBroker,
     }
 }
 

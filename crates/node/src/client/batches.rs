@@ -3,6 +3,7 @@
 use menzil_core::{Command, Output, Publish, Request};
 
 use super::{Client, ClientError, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
+use crate::resources::alarms::IgnoredAlarm;
 
 const OUTPUTS_AT_ONCE: usize = 1024;
 
@@ -13,11 +14,11 @@ impl Client {
     }
 
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
-    pub fn publish_credit(&self) -> Result<u64, &'static str> {
+    pub fn publish_credit(&self, ignored: IgnoredAlarm) -> Result<u64, &'static str> {
         if self.node.refuses_in_process_clients() {
             return Err(MAINTENANCE);
         }
-        match self.node.blocked_reason() {
+        match self.node.alarms.reason_except(ignored) {
             Some(reason) => Err(reason),
             None if self.node.is_journal_behind() || self.shard.is_detached_backlog_full() => Ok(0),
             None => Ok(UNCONFIRMED_MAX.saturating_sub(self.publish_count - self.confirmed)),

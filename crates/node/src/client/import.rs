@@ -4,6 +4,7 @@ use menzil_core::{ImportTarget, ImportedLine, Publish, Refusal, Request, Transfe
 use menzil_model::text_of;
 
 use super::{Client, ClientError, RETRY_AFTER, STOPPING};
+use crate::resources::alarms::IgnoredAlarm;
 
 /// Why a message was not imported.
 pub enum ImportError {
@@ -78,7 +79,11 @@ impl Client {
             if *self.node.stopping.borrow() {
                 return Err(STOPPING);
             }
-            if self.publish_credit().map_err(ClientError::Unavailable)? > 0 {
+            if self
+                .publish_credit(IgnoredAlarm::None)
+                .map_err(ClientError::Unavailable)?
+                > 0
+            {
                 return Ok(());
             }
             self.node.sleep(RETRY_AFTER).await;

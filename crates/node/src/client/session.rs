@@ -17,6 +17,7 @@ use super::{ClientError, DELETED, MAINTENANCE, RETRY_AFTER, STOPPING, next_conne
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::monitoring::system_topics::rename_remote_event;
+use crate::resources::alarms::IgnoredAlarm;
 use crate::storage::commit_log::CommitQuota;
 
 /// The session expiry interval with which MQTT keeps a session forever.
@@ -209,11 +210,11 @@ impl Session {
     }
 
     /// The reason why publishing is blocked, if it is.
-    pub fn blocked_reason(&self) -> Option<&'static str> {
+    pub fn blocked_reason(&self, ignored: IgnoredAlarm) -> Option<&'static str> {
         if self.node.refuses_in_process_clients() {
             return Some(MAINTENANCE);
         }
-        if let Some(reason) = self.node.blocked_reason() {
+        if let Some(reason) = self.node.alarms.reason_except(ignored) {
             return Some(reason);
         }
         if self.shard.is_detached_backlog_full() {

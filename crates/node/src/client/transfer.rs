@@ -17,6 +17,7 @@ use super::{Client, ClientError, RETRY_AFTER, STOPPING};
 use crate::driver::shard_driver::{Batch, FlushList};
 use crate::inspection::reader::{Reader, spawn_blocking};
 use crate::inspection::selection::{ScanBatch, SelectedMessage, Selection};
+use crate::resources::alarms::IgnoredAlarm;
 
 /// How long one call works before it returns its position.
 const WORK_TIME_MAX: Duration = Duration::from_millis(500);
@@ -257,7 +258,7 @@ impl Client {
         }
         self.check_destination_unblocked(transfer)?;
         let blocked = |reason| TransferStop::Failed(ClientError::Unavailable(reason));
-        while self.publish_credit().map_err(blocked)? == 0 {
+        while self.publish_credit(IgnoredAlarm::None).map_err(blocked)? == 0 {
             if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
                 return Ok(false);
             }

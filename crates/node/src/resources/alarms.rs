@@ -93,6 +93,13 @@ impl Alarm {
     }
 }
 
+/// An alarm that does not block a publisher in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IgnoredAlarm {
+    None = 0,
+    Memory = Alarm::Memory as isize,
+}
+
 /// The bit in [`Alarms::raised`] that is set when too few replicas of a virtual host that this node
 /// leads have disk space for a majority. It blocks publishers like [`Alarm::DiskLow`], but says
 /// nothing about this node's disk.
@@ -197,8 +204,12 @@ impl Alarms {
 
     /// The reason that `connection.blocked` reports, if publishers are blocked.
     pub(crate) fn reason(&self) -> Option<&'static str> {
+        self.reason_except(IgnoredAlarm::None)
+    }
+
+    pub(crate) fn reason_except(&self, ignored: IgnoredAlarm) -> Option<&'static str> {
         // Load once, so that an alarm that replaces another is not missed.
-        let raised = self.raised.load(Ordering::Acquire);
+        let raised = self.raised.load(Ordering::Acquire) & !(ignored as u8);
         let has = |alarm: Alarm| raised & alarm as u8 != 0;
         match (raised & LOW_ON_DISK_MASK != 0, has(Alarm::Memory)) {
             (true, true) => Some("low on disk & memory"),

@@ -54,6 +54,21 @@ impl Shard {
         });
     }
 
+    /// Raises or lowers the bytes that may still be delivered to a connection.
+    #[doc(hidden)]
+    pub fn change_credit(
+        &mut self,
+        now: u64,
+        id: ConnectionId,
+        bytes: i64,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        let mut cx = Context { now, log, effects };
+        self.add_flow_credit(&mut cx, id, bytes);
+        self.process_pending_work(&mut cx);
+    }
+
     /// Stops or resumes all deliveries to a connection. Its messages wait as they do for a slow
     /// client.
     #[doc(hidden)]

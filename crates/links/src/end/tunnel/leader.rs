@@ -187,7 +187,7 @@ impl ServedEnd<'_> {
         if self.batch.is_empty() {
             return Ok(true);
         }
-        let mut credit = self.end.client.publish_credit();
+        let mut credit = self.end.publish_credit();
         let mut count = self.batch.len();
         if credit.is_ok() && self.end.shard.has_blocks() {
             let messages: Vec<_> = self.batch.iter().collect();

@@ -253,6 +253,17 @@ impl Batch<'_> {
         shard.set_discards_deferred(effects.now_ms, id, is_deferred, log, &mut effects);
     }
 
+    /// Raises or lowers the bytes that may still be delivered to a connection.
+    pub(crate) fn change_credit(
+        &mut self,
+        id: ConnectionId,
+        bytes: i64,
+        flush_list: &mut FlushList,
+    ) {
+        let (shard, mut effects, log) = self.parts(flush_list);
+        shard.change_credit(effects.now_ms, id, bytes, log, &mut effects);
+    }
+
     /// Stops or resumes all deliveries to a connection.
     pub fn pause_deliveries(
         &mut self,
