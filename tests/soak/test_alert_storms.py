@@ -7,6 +7,7 @@ import contextlib
 import os
 import time
 
+import pytest
 import rawmqtt
 from cluster import Cluster
 from mqtt_node import Node, node  # noqa: F401
@@ -55,7 +56,8 @@ def test_a_receiver_with_a_size_limit_gets_smaller_requests(node, receiver):
     assert not receiver.alerts("vhost:/:queue", "resolved")
 
 
-def test_a_full_disk_is_reported(small_disk, receiver):
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_full_disk_is_reported(small_disk, receiver, is_killed):
     settings = ["disk_free_limit=0", f"alert_url={receiver.url}", *SETTINGS]
     with contextlib.closing(Node(small_disk / "data", settings)) as broker:
         broker.start()
@@ -65,8 +67,24 @@ def test_a_full_disk_is_reported(small_disk, receiver):
         publisher = Publisher(broker)
         publisher.fill()
         alarm = until(lambda: [alert for alert in receiver.alerts() if alert["kind"] == "alarm"])[0]
+        if is_killed:
+            broker.kill9()
         (small_disk / "ballast").unlink()
+        if is_killed:
+            broker.start()
         receiver.wait(alarm["key"], "resolved")
+
+
+def test_a_lost_quorum_ends_after_a_restart(receiver):
+    with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
+        last, *others = cluster
+        for member in others:
+            member.kill()
+        key = receiver.wait(f"node:{last.name}:no_quorum")["key"]
+        last.kill()
+        for member in *others, last:
+            member.start()
+        receiver.wait(key, "resolved")
 
 
 def test_an_unreliable_receiver_gets_everything_across_failovers(receiver):

@@ -3,20 +3,28 @@
 //! ```text
 //! doctor ────► Tracker ─┬─► messages under $SYS/alerts
 //! collections ─► Feed ──┴─► sender ─► alert_url
+//!                             ▲  └───► Ledger
+//!                             └─ orphans ◄─┘
 //! ```
 //!
 //! Invariants:
-//! - The sender reads only memory, so it waits for no disk, database or quorum.
+//! - The sender reads only memory, so it needs no disk, database or quorum.
 //! - A start or an end is recorded as delivered only after the receiver has accepted it.
 
 pub(crate) mod access;
 pub(crate) mod alert;
+mod batch;
 mod chat;
 mod feeds;
 mod findings;
 pub(crate) mod key;
+mod ledger;
+mod ledger_file;
 pub(crate) mod list;
 mod messages;
+mod orphans;
+mod outbox;
+mod pace;
 mod refusals;
 mod sender;
 pub(crate) mod silences;
@@ -33,6 +41,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::doctor::Doctor;
 use alert::Alert;
+pub use webhook::SettingsError;
 
 /// The alerts for which this node is responsible.
 #[derive(Default)]
@@ -41,6 +50,7 @@ pub(crate) struct Alerts {
     /// Whether the tracker has seen the doctor's first report.
     has_report: watch::Sender<bool>,
     feeds: Mutex<Vec<Arc<feeds::Feed>>>,
+    ledger: ledger::Ledger,
     backend_queue: Mutex<messages::BackendQueue>,
     backend_wakeup: Notify,
     sender_wakeup: Notify,
@@ -58,10 +68,27 @@ impl Alerts {
         messages::register_service(&self, &node);
         tokio::join!(
             findings::observe_loop(&self, &node, &doctor),
-            findings::store_loop(&self, &node),
             feeds::read_loop(&self, &node, &ingest),
             node.until_stopped(messages::backend_loop(&self, &node)),
-            node.until_stopped(sender::send_loop(&self, &node, &doctor)),
+            self.deliver_to_url(&node, &ingest, &doctor),
+        );
+    }
+
+    async fn deliver_to_url(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        ingest: &Arc<Ingest>,
+        doctor: &Doctor,
+    ) {
+        if node.settings.alert_url.is_empty() {
+            return;
+        }
+        tokio::join!(
+            findings::store_loop(self, node),
+            ledger::store_loop(self, node),
+            ledger::file_loop(self, node),
+            orphans::search_loop(self, node, ingest),
+            node.until_stopped(Box::pin(sender::send_loop(self, node, doctor))),
         );
     }
 
@@ -74,7 +101,7 @@ impl Alerts {
 }
 
 /// Checks `alert_url` and `alert_ca`, without connecting.
-pub fn check_settings(settings: &Settings) -> Result<(), String> {
+pub fn check_settings(settings: &Settings) -> Result<(), SettingsError> {
     if settings.alert_url.is_empty() {
         return Ok(());
     }

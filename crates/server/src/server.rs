@@ -269,7 +269,7 @@ fn prepare_start(
     let mut definitions = at_start::read(settings, &startup.users)?;
     // This is checked early, so that a wrong `ingest_url` leaves no data directory.
     menzil_ingest::store_of(settings)?;
-    menzil_admin::alerts::check_settings(settings)?;
+    menzil_admin::alerts::check_settings(settings).map_err(|error| error.to_string())?;
     let static_links = menzil_links::static_links(settings)?;
 
     raise_file_limit(settings.connections_max);

@@ -81,9 +81,9 @@ pub(crate) struct Details {
     pub(crate) name: Option<String>,
     /// The topic of the device.
     #[serde(skip_serializing_if = "Option::is_none")]
-    topic: Option<String>,
+    pub(super) topic: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    field: Option<String>,
+    pub(super) field: Option<String>,
     /// The reading that was furthest beyond the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     peak: Option<f64>,
@@ -175,6 +175,38 @@ impl Alert {
                 ..Details::default()
             },
         }
+    }
+
+    /// Describes an excursion that its collection no longer has.
+    pub(super) fn from_lost_excursion(key: Key, since: u64, field: Option<String>) -> Option<Self> {
+        let [_, vhost, object_type, collection, name, topic] =
+            <[String; 6]>::try_from(key.parts()).ok()?;
+        Some(Self {
+            text: format!(
+                "Alert {} of collection {} is withdrawn for {}, because its rule or collection was \
+                 deleted, or its state was lost in a restore, repair or failover. The problem may \
+                 persist.",
+                quoted(&name),
+                quoted(&collection),
+                quoted(&topic)
+            ),
+            key,
+            status: Status::Resolved,
+            severity: Severity::Serious,
+            kind: READING.to_owned(),
+            vhost: Some(vhost),
+            object_type,
+            object: collection,
+            node: node_name().to_owned(),
+            since,
+            ended: None,
+            details: Details {
+                name: Some(name),
+                topic: Some(topic),
+                field,
+                ..Details::default()
+            },
+        })
     }
 
     /// Returns one alert for further objects with a finding of this kind, given the newest first.

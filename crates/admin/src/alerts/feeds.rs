@@ -1,13 +1,12 @@
 //! Reads the starts and ends of the alerts on readings from their collections.
 //!
 //! A collection numbers these *changes*. They are read once for messages and once for `alert_url`,
-//! so that a failing receiver delays no messages. If many changes of one alert wait for the
-//! receiver, its further ones are *deferred*: they are skipped, and read again when there is room.
+//! so that a failing receiver delays no messages. Those for `alert_url` wait in one [`Outbox`] for
+//! each alert name. A full outbox is skipped, and reads its changes again when it has room.
 //!
 //! Invariant: a position is acknowledged only after both have all changes up to it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,29 +21,24 @@ use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
-use super::alert::{Alert, Status, calendar_ms};
+use super::alert::{Alert, Status};
 use super::key::Key;
+use super::outbox::{Outbox, PAGE_CHANGES};
 use super::silences::{Silence, Silences};
 use super::{Alerts, messages};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for silences, and for a node that has no feeds.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most changes in one read. Deferred changes fill the queue up to this length.
-const PAGE_CHANGES: usize = 1000;
-/// No new changes are read while this many wait for the sender.
-const QUEUED_MAX: usize = 2 * PAGE_CHANGES;
-/// The number of waiting changes of one alert at which further ones are deferred.
-const SHARE_CHANGES: usize = 100;
-/// No new changes are read while this many alerts have deferred ones.
-const DEFERRED_ALERTS_MAX: usize = 10_000;
+/// The most pages of new changes that one round reads from a collection.
+const ROUND_PAGES_MAX: usize = 20;
 /// The most firing alerts of one collection that are remembered.
-const FIRING_MAX: usize = 100_000;
+pub(super) const FIRING_MAX: usize = 100_000;
 
 /// The changes of one collection under one leader.
 pub(super) struct Feed {
-    shard: Arc<ShardDriver>,
-    collection: CollectionName,
+    pub(super) shard: Arc<ShardDriver>,
+    pub(super) collection: CollectionName,
     /// Distinguishes the collection from a later one of its name.
     backlog: Option<QueueId>,
     /// The key that covers the collection's alerts.
@@ -59,18 +53,14 @@ pub(super) struct FeedState {
     last: u64,
     /// The position up to which changes were published as messages.
     published: u64,
-    /// The position up to which changes were added to `queue` or deferred.
-    queued: u64,
-    /// For each alert, the positions within which all its changes are deferred.
-    deferred: BTreeMap<Key, Range<u64>>,
-    /// The changes for `alert_url`, with their positions. Only the sender removes them.
-    pub(super) queue: VecDeque<(u64, Alert)>,
+    /// The position up to which changes were offered to the outboxes.
+    offered: u64,
+    /// The outboxes that have changes to send or to read, by alert name.
+    pub(super) outboxes: BTreeMap<String, Outbox>,
     /// The keys and end times of the silences whose alerts were queued again.
     reminded: BTreeSet<(Key, u64)>,
     /// The `since` of each alert whose start a silence has kept from the receiver.
     withheld: BTreeMap<Key, u64>,
-    /// The alerts that are firing, or `None` until they have been read.
-    firing: Option<BTreeMap<Key, Alert>>,
 }
 
 pub(super) async fn read_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &Arc<Ingest>) {
@@ -130,7 +120,7 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
                 old => {
                     let feed = Feed::new(&shard, &collection, position);
                     if let Some(deleted) = old.filter(|old| old.is_deleted(node)) {
-                        feed.inherit_ends(deleted, calendar_ms(node));
+                        feed.inherit_changes(deleted);
                     }
                     Arc::new(feed)
                 }
@@ -138,9 +128,12 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
             let mut state = feed.state.lock();
             state.last = position.last;
             if node.settings.alert_url.is_empty() {
-                state.queued = position.last;
-                state.firing.get_or_insert_default();
+                state.offered = position.last;
             }
+            let offered = state.offered;
+            state
+                .outboxes
+                .retain(|_, outbox| !outbox.is_finished(offered));
             let delivered = state.delivered();
             drop(state);
             if delivered > position.acknowledged {
@@ -151,9 +144,7 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
     }
     let mut sent_feeds = feeds.clone();
     for feed in old_feeds.into_values().filter(|feed| feed.is_deleted(node)) {
-        let mut state = feed.state.lock();
-        state.end_all(calendar_ms(node));
-        if !state.queue.is_empty() {
+        if feed.state.lock().waiting().next().is_some() {
             sent_feeds.push(Arc::clone(feed));
         }
     }
@@ -176,21 +167,18 @@ impl Feed {
             epoch: position.epoch,
             state: Mutex::new(FeedState {
                 published: position.acknowledged,
-                queued: position.acknowledged,
+                offered: position.acknowledged,
                 ..FeedState::default()
             }),
         }
     }
 
     /// Queues what the receiver must still learn about a deleted collection of the same name.
-    fn inherit_ends(&self, deleted: &Self, now_ms: u64) {
-        let mut old = deleted.state.lock();
-        old.end_all(now_ms);
-        self.state.lock().queue = old
-            .queue
-            .iter()
-            .map(|(_, alert)| (0, alert.clone()))
-            .collect();
+    fn inherit_changes(&self, deleted: &Self) {
+        let mut state = self.state.lock();
+        for alert in deleted.state.lock().waiting() {
+            state.outbox_of(alert).queue.push_back((0, alert.clone()));
+        }
     }
 
     /// Whether this feed's positions are still valid. A restored database can have fewer changes.
@@ -216,9 +204,11 @@ impl Feed {
         let needs_reminder = !self.unhandled(ended).is_empty();
         let state = self.state.lock();
         state.published < state.last
-            || state.firing.is_none()
-            || (state.room_for_deferred() > 0 && !state.deferred.is_empty())
-            || (state.has_room() && (state.queued < state.last || needs_reminder))
+            || state.offered < state.last
+            || needs_reminder
+            || state.outboxes.values().any(|outbox| {
+                outbox.next_deferred().is_some() || outbox.next_unread(state.offered).is_some()
+            })
     }
 
     /// Returns the keys of the ended silences whose alerts have not been queued again.
@@ -255,7 +245,7 @@ impl FeedState {
     /// `since` comes from the device's clock, so it does not prove that the silence came first.
     pub(super) fn remove_silenced(&mut self, silences: &Silences) {
         let withheld = &mut self.withheld;
-        self.queue.retain(|(_, alert)| {
+        let mut is_sent = |alert: &Alert| {
             let is_muted = silences.mutes(alert);
             let has_withheld_start = withheld.remove(&alert.key) == Some(alert.since);
             if !alert.is_firing() {
@@ -265,90 +255,61 @@ impl FeedState {
                 withheld.insert(alert.key.clone(), alert.since);
             }
             !is_muted
+        };
+        for outbox in self.outboxes.values_mut() {
+            outbox.queue.retain(|(_, alert)| is_sent(alert));
+        }
+    }
+
+    /// Removes the alerts for which this feed may still have a change to send.
+    pub(super) fn remove_waiting(&self, alerts: &mut BTreeMap<Key, Alert>) {
+        for alert in self.waiting() {
+            alerts.remove(&alert.key);
+        }
+        alerts.retain(|key, alert| {
+            self.outboxes
+                .get(name_of(alert))
+                .is_none_or(|outbox| !outbox.may_have_unread(key, self.offered))
         });
     }
 
-    fn has_room(&self) -> bool {
-        self.queue.len() < QUEUED_MAX && self.deferred.len() < DEFERRED_ALERTS_MAX
+    fn waiting(&self) -> impl Iterator<Item = &Alert> {
+        self.outboxes
+            .values()
+            .flat_map(|outbox| &outbox.queue)
+            .map(|(_, alert)| alert)
     }
 
-    fn room_for_deferred(&self) -> usize {
-        PAGE_CHANGES.saturating_sub(self.queue.len())
+    fn outbox_of(&mut self, alert: &Alert) -> &mut Outbox {
+        self.outboxes
+            .entry(name_of(alert).to_owned())
+            .or_insert_with(|| Outbox::new(self.offered))
     }
 
-    fn first_deferred(&self) -> Option<u64> {
-        self.deferred.values().map(|range| range.start).min()
-    }
-
-    /// Queues or defers the changes after `queued` and up to the position `end`.
-    fn add_new(&mut self, changes: Vec<(u64, Alert)>, end: u64) {
-        let mut waiting = BTreeMap::<Key, usize>::new();
-        for (_, alert) in &self.queue {
-            *waiting.entry(alert.key.clone()).or_default() += 1;
+    /// Offers the changes after `offered` and up to the position `end` to their outboxes.
+    fn offer(&mut self, mut changes: Vec<(u64, Alert)>, end: u64) {
+        for (_, alert) in &changes {
+            self.outbox_of(alert);
         }
-        for (position, alert) in changes {
-            let count = waiting.entry(alert.key.clone()).or_default();
-            if *count >= SHARE_CHANGES || self.deferred.contains_key(&alert.key) {
-                self.deferred
-                    .entry(alert.key)
-                    .or_insert(position..position)
-                    .end = position + 1;
-            } else {
-                *count += 1;
-                self.push(position, alert);
+        for (name, outbox) in &mut self.outboxes {
+            if outbox.next_unread(end) == Some(self.offered) {
+                let own = changes.extract_if(.., |(_, alert)| name_of(alert) == name);
+                outbox.add_new(own.collect(), end);
             }
         }
-        self.queued = end;
-    }
-
-    /// Queues the deferred ones of the changes from [`Self::first_deferred`] to the position `end`.
-    fn add_deferred(&mut self, changes: Vec<(u64, Alert)>, end: u64) {
-        for (position, alert) in changes {
-            if self
-                .deferred
-                .get(&alert.key)
-                .is_some_and(|range| range.contains(&position))
-            {
-                self.push(position, alert);
-            }
-        }
-        self.deferred.retain(|_, range| {
-            range.start = range.start.max(end + 1);
-            range.start < range.end
-        });
-    }
-
-    fn push(&mut self, position: u64, alert: Alert) {
-        if let Some(firing) = &mut self.firing {
-            if !alert.is_firing() {
-                firing.remove(&alert.key);
-            } else if firing.len() < FIRING_MAX {
-                firing.insert(alert.key.clone(), alert.clone());
-            }
-        }
-        self.queue.push_back((position, alert));
-    }
-
-    /// Queues an end for each firing alert of a deleted collection.
-    fn end_all(&mut self, now_ms: u64) {
-        for mut alert in self.firing.take().unwrap_or_default().into_values() {
-            alert.status = Status::Resolved;
-            alert.ended = Some(now_ms);
-            alert.text += " The alert is withdrawn, because its collection was deleted.";
-            self.queue.push_back((self.queued, alert));
-        }
+        self.offered = end;
     }
 
     fn delivered(&self) -> u64 {
-        let sent = self
-            .queue
-            .iter()
-            .map(|(position, _)| *position)
-            .chain(self.first_deferred())
-            .min()
-            .map_or(self.queued, |position| position.saturating_sub(1));
-        sent.min(self.published)
+        self.outboxes
+            .values()
+            .map(Outbox::delivered)
+            .fold(self.offered.min(self.published), u64::min)
     }
+}
+
+fn name_of(alert: &Alert) -> &str {
+    alert.details.name.as_deref().unwrap_or_default()
 }
 
 /// One round of reads from the database of a virtual host. It blocks its thread.
@@ -363,8 +324,10 @@ impl Reader {
     fn read(&self, feeds: &[Arc<Feed>]) {
         for feed in feeds {
             // A failed read is repeated in the next round. The doctor reports a database that fails.
-            let _ = self.queue_deferred(feed);
-            let _ = self.fill_queue(feed);
+            let _ = self.offer_new(feed);
+            let names: Vec<_> = feed.state.lock().outboxes.keys().cloned().collect();
+            let _ = names.iter().try_for_each(|name| self.refill(feed, name));
+            let _ = self.queue_reminders(feed);
             let _ = self.publish(feed);
         }
     }
@@ -386,43 +349,43 @@ impl Reader {
         Ok((changes.collect(), page.position))
     }
 
-    fn queue_deferred(&self, feed: &Feed) -> Result<(), Error> {
-        let state = feed.state.lock();
-        let room = state.room_for_deferred();
-        let first = state.first_deferred();
-        drop(state);
-        if let Some(first) = first
-            && room > 0
-        {
-            let (changes, end) = self.read_page(feed, first.saturating_sub(1), room)?;
-            feed.state.lock().add_deferred(changes, end);
+    fn offer_new(&self, feed: &Feed) -> Result<(), Error> {
+        for _ in 0..ROUND_PAGES_MAX {
+            let FeedState { offered, last, .. } = *feed.state.lock();
+            if offered >= last {
+                break;
+            }
+            let (changes, end) = self.read_page(feed, offered, PAGE_CHANGES)?;
+            feed.state.lock().offer(changes, end);
             self.alerts.sender_wakeup.notify_one();
         }
         Ok(())
     }
 
-    fn fill_queue(&self, feed: &Feed) -> Result<(), Error> {
+    /// Reads the changes that an outbox has deferred or skipped, if it now has room for them.
+    fn refill(&self, feed: &Feed, name: &str) -> Result<(), Error> {
         let state = feed.state.lock();
-        if !state.has_room() {
-            return Ok(());
-        }
-        let FeedState { queued, last, .. } = *state;
-        let is_first_read = state.firing.is_none();
+        let offered = state.offered;
+        let outbox = state.outboxes.get(name);
+        let deferred = outbox.and_then(Outbox::next_deferred);
+        let skipped = outbox.and_then(|outbox| outbox.next_unread(offered));
         drop(state);
-        if queued < last {
-            let (changes, end) = self.read_page(feed, queued, PAGE_CHANGES)?;
-            feed.state.lock().add_new(changes, end);
+        if let Some((after, room)) = deferred {
+            let (changes, end) = self.read_page(feed, after, room)?;
+            if let Some(outbox) = feed.state.lock().outboxes.get_mut(name) {
+                outbox.add_deferred(changes, end);
+            }
+            self.alerts.sender_wakeup.notify_one();
         }
-        self.alerts.sender_wakeup.notify_one();
-        if is_first_read {
-            let firing: BTreeMap<_, _> = self
-                .read_firing(feed)?
-                .into_iter()
-                .map(|alert| (alert.key.clone(), alert))
-                .collect();
-            feed.state.lock().firing = Some(firing);
+        if let Some(after) = skipped {
+            let (mut changes, end) = self.read_page(feed, after, PAGE_CHANGES)?;
+            changes.retain(|(position, alert)| *position <= offered && name_of(alert) == name);
+            if let Some(outbox) = feed.state.lock().outboxes.get_mut(name) {
+                outbox.add_new(changes, end.min(offered));
+            }
+            self.alerts.sender_wakeup.notify_one();
         }
-        self.queue_reminders(feed)
+        Ok(())
     }
 
     /// Queues the alerts that are still firing at the end of their silence.
@@ -434,10 +397,12 @@ impl Reader {
         let mut reminders = self.read_firing(feed)?;
         reminders.retain(|alert| alert.key.prefixes().any(|prefix| keys.contains(prefix)));
         let mut state = feed.state.lock();
-        let position = state.queued + 1;
-        state
-            .queue
-            .extend(reminders.into_iter().map(|alert| (position, alert)));
+        let waiting: BTreeSet<_> = state.waiting().map(|alert| &alert.key).collect();
+        reminders.retain(|alert| !waiting.contains(&alert.key));
+        let position = state.offered + 1;
+        for alert in reminders {
+            state.outbox_of(&alert).queue.push_back((position, alert));
+        }
         state.reminded = feed
             .relevant(&self.ended)
             .map(|silence| (silence.key.clone(), silence.until))

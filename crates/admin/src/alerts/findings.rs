@@ -206,7 +206,7 @@ fn is_alert(finding: &Finding) -> bool {
 
 /// Whether this node reports an alert. The catalog's leader reports those of the cluster, and ends
 /// those of deleted virtual hosts and removed nodes.
-fn is_responsible(node: &Node, key: &Key) -> bool {
+pub(super) fn is_responsible(node: &Node, key: &Key) -> bool {
     let Some(cluster) = &node.cluster else {
         return true;
     };
@@ -236,7 +236,7 @@ fn inherit(tracker: &mut Tracker, node: &Node, now_ms: u64) {
     }
 }
 
-fn rediscovery_ms(node: &Node, alert: &Alert) -> u64 {
+pub(super) fn rediscovery_ms(node: &Node, alert: &Alert) -> u64 {
     match &alert.vhost {
         Some(vhost) if !node.has_vhost(vhost.as_bytes()) => 0,
         None if alert.object_type == "cluster" || alert.kind == "alarm" => QUICK_REDISCOVERY_MS,
@@ -245,41 +245,54 @@ fn rediscovery_ms(node: &Node, alert: &Alert) -> u64 {
 }
 
 pub(super) async fn store_loop(alerts: &Arc<Alerts>, node: &Arc<Node>) {
-    let mut is_running = !node.settings.alert_url.is_empty();
+    let mut is_running = true;
     while is_running
         && node
             .until_stopped(alerts.store_wakeup.notified())
             .await
             .is_some()
     {
-        let alerts = Arc::clone(alerts);
-        let task_node = Arc::clone(node);
-        let round = spawn_blocking(move || store(&alerts, &task_node));
-        // A single node must finish its commit before the journal closes. In a cluster, a commit
-        // can wait indefinitely for a majority.
-        if node.cluster.is_some() {
-            node.until_stopped(round).await;
-        } else {
-            let _ = round.await;
-        }
+        run_store(alerts, node, store).await;
         is_running = node.sleep(STORE_PAUSE).await;
     }
+}
+
+/// Runs a function that changes the catalog. A single node must finish its commit before the
+/// journal closes. In a cluster, a commit can wait indefinitely for a majority.
+pub(super) async fn run_store<T: Send + 'static>(
+    alerts: &Arc<Alerts>,
+    node: &Arc<Node>,
+    store: fn(&Alerts, &Node) -> T,
+) -> Option<T> {
+    let alerts = Arc::clone(alerts);
+    let task_node = Arc::clone(node);
+    let round = spawn_blocking(move || store(&alerts, &task_node));
+    if node.cluster.is_some() {
+        node.until_stopped(round).await?.ok()
+    } else {
+        round.await.ok()
+    }
+}
+
+pub(super) fn has_current_catalog(node: &Node) -> bool {
+    node.cluster.as_ref().is_none_or(|cluster| {
+        cluster
+            .check_catalog_current(node.clock.uptime_ms())
+            .is_ok()
+    })
+}
+
+/// Whether the catalog can take a change. The reserve of a full disk is left to operators.
+pub(super) fn can_store(node: &Node, bytes: u64) -> bool {
+    has_current_catalog(node)
+        && node.has_feature_level(feature_level::RELEASE_0_4)
+        && node.journal.make_room(bytes)
 }
 
 /// Writes the entries that have changed. After a failure, the next report causes another attempt.
 fn store(alerts: &Alerts, node: &Node) {
     let changes = unstored_changes(&mut alerts.tracker.lock(), node);
-    let has_quorum = node.cluster.as_ref().is_none_or(|cluster| {
-        cluster
-            .check_catalog_current(node.clock.uptime_ms())
-            .is_ok()
-    });
-    let can_store = has_quorum && node.has_feature_level(feature_level::RELEASE_0_4);
-    // The reserve of a full disk is left to operators.
-    if changes.is_empty()
-        || !can_store
-        || !node.journal.make_room(changes.len() as u64 * ENTRY_BYTES)
-    {
+    if changes.is_empty() || !can_store(node, changes.len() as u64 * ENTRY_BYTES) {
         return;
     }
     // No user makes this change, so the user name is empty.

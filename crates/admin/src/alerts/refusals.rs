@@ -1,7 +1,8 @@
-//! Keeps the alerts that the receiver has refused apart from the others.
+//! Keeps the alerts of failed requests apart from the others.
 //!
-//! A response does not say which alert was refused. The alerts of such a request are therefore
-//! retried in ever smaller requests, and one that is refused by itself moves behind the others.
+//! No failure shows whether the receiver or one alert is at fault. The alerts of a failed request
+//! form a *group*, which is split whenever it fails by itself. After a retry succeeds, all groups
+//! are tried together, so that a receiver catches up quickly after an outage.
 //!
 //! Invariant: only keys are kept here, so no start or end is dropped, or reordered within its key.
 
@@ -10,67 +11,102 @@ use std::collections::BTreeSet;
 use super::alert::Alert;
 use super::key::Key;
 
-const KEYS_MAX: usize = 10_000;
-
 #[derive(Default)]
 pub(super) struct Refusals {
-    /// The keys, in the order in which they are retried.
-    keys: Vec<Key>,
-    /// The most starts and ends in the next retry.
-    count_max: usize,
+    /// The groups, in the order of their last attempts.
+    groups: Vec<Group>,
+    /// The number of consecutive retries that have failed.
+    failed_retries: usize,
 }
 
-/// The alerts that a request may take.
-pub(super) struct Filter<'a> {
-    keys: BTreeSet<&'a Key>,
-    is_retry: bool,
-    pub(super) count_max: usize,
+struct Group {
+    /// The keys, in ascending order.
+    keys: Vec<Key>,
+    failures: usize,
 }
 
 impl Refusals {
     pub(super) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.groups.is_empty()
     }
 
-    /// Selects the next refused alerts for a retry, or else those that have not been refused.
-    pub(super) fn filter(&self, is_retry: bool) -> Filter<'_> {
-        let count_max = if is_retry { self.count_max } else { usize::MAX };
-        Filter {
-            keys: self.keys.iter().take(count_max).collect(),
-            is_retry,
-            count_max,
-        }
+    pub(super) fn keys(&self) -> BTreeSet<&Key> {
+        self.groups.iter().flat_map(|group| &group.keys).collect()
     }
 
-    pub(super) fn record_refusal(&mut self, alerts: &[Alert], is_retry: bool) {
-        if is_retry || self.is_empty() {
-            self.count_max = alerts.len().div_ceil(2);
+    pub(super) fn next_retry(&self) -> BTreeSet<&Key> {
+        self.selected()
+            .and_then(|index| self.groups.get(index))
+            .map_or_else(|| self.keys(), |group| group.keys.iter().collect())
+    }
+
+    /// Returns the group of the next retry, or `None` for all. The group that has waited longest
+    /// alternates with the one that is most likely to be accepted.
+    fn selected(&self) -> Option<usize> {
+        if self.failed_retries == 0 && self.groups.len() > 1 {
+            return None;
         }
-        let keys = keys_of(alerts);
-        if !is_retry || keys.len() == 1 {
-            self.keys.retain(|key| !keys.contains(key));
-            self.keys.extend(keys.into_iter().cloned());
-            self.keys.truncate(KEYS_MAX);
+        let mut groups = self.groups.iter().enumerate();
+        let selected = if self.failed_retries.is_multiple_of(2) {
+            groups.next()
+        } else {
+            groups.min_by_key(|(_, group)| (group.failures, group.keys.len()))
+        };
+        selected.map(|(index, _)| index)
+    }
+
+    pub(super) fn record_first_failure(&mut self, alerts: &[Alert]) {
+        let keys = keys_of(alerts).into_iter().cloned().collect();
+        self.push(keys, 1);
+    }
+
+    pub(super) fn record_failed_retry(&mut self) {
+        if let Some(index) = self.selected() {
+            let Group { mut keys, failures } = self.groups.remove(index);
+            let rest = keys.split_off(split_index(&keys));
+            self.push(keys, failures + 1);
+            self.push(rest, failures + 1);
         }
+        self.failed_retries += 1;
     }
 
     pub(super) fn record_accepted_retry(&mut self, alerts: &[Alert]) {
-        let keys = keys_of(alerts);
-        self.keys.retain(|key| !keys.contains(key));
-        self.count_max = (self.count_max * 2).min(KEYS_MAX);
+        let accepted = keys_of(alerts);
+        self.groups.retain_mut(|group| {
+            group.keys.retain(|key| !accepted.contains(key));
+            !group.keys.is_empty()
+        });
+        self.failed_retries = 0;
     }
 
     /// Forgets the keys of a retry that found nothing to send, for example because of a silence.
     pub(super) fn record_empty_retry(&mut self) {
-        self.keys.drain(..self.count_max.min(self.keys.len()));
-        self.count_max = (self.count_max * 2).min(KEYS_MAX);
+        match self.selected() {
+            Some(index) => drop(self.groups.remove(index)),
+            None => self.groups.clear(),
+        }
+    }
+
+    fn push(&mut self, keys: Vec<Key>, failures: usize) {
+        if !keys.is_empty() {
+            self.groups.push(Group { keys, failures });
+        }
     }
 }
 
-impl Filter<'_> {
-    pub(super) fn accepts(&self, alert: &Alert) -> bool {
-        self.keys.contains(&alert.key) == self.is_retry
-    }
+/// Splits between the least related keys, because a receiver tends to refuse related alerts. Of
+/// equal places, it takes the one nearest to the middle.
+fn split_index(keys: &[Key]) -> usize {
+    (1_usize..)
+        .zip(keys.iter().zip(keys.iter().skip(1)))
+        .min_by_key(|(index, (left, right))| {
+            let shared = left
+                .prefixes()
+                .zip(right.prefixes())
+                .filter(|(a, b)| a == b);
+            (shared.count(), index.abs_diff(keys.len() / 2))
+        })
+        .map_or(0, |(index, _)| index)
 }
 
 fn keys_of(alerts: &[Alert]) -> BTreeSet<&Key> {

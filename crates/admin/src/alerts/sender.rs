@@ -1,8 +1,8 @@
 //! Sends the waiting starts and ends to `alert_url`, one request at a time.
 //!
-//! Invariant: at most ten requests with alerts are made in any minute, including retries.
+//! Retries alternate with first attempts, and each kind has its own pause and size limit. An alert
+//! on which the receiver fails therefore does not keep the others from being sent.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use hyper::StatusCode;
 use menzil_base::host::node_name;
 use menzil_base::log;
 use menzil_node::driver::Node;
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::alert::Alert;
-use super::feeds::Feed;
-use super::refusals::{Filter, Refusals};
-use super::silences::Silences;
+use super::batch::Batch;
+use super::pace::{LONG_PAUSE, Pace, Priority, SHORT_PAUSE};
+use super::refusals::Refusals;
 use super::webhook::{self, Failure};
 use super::{Alerts, chat};
 use crate::doctor::Doctor;
@@ -25,102 +25,228 @@ use crate::finding::{Finding, Kind};
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The lowest value to which refusals reduce that limit.
 const BATCH_BYTES_MIN: usize = 8 << 10;
-/// The number of requests in a minute that follow each other after [`SHORT_PAUSE`].
-const BURST_REQUESTS: usize = 5;
-const SHORT_PAUSE: Duration = Duration::from_millis(500);
-const LONG_PAUSE: Duration = Duration::from_secs(10);
-const MINUTE: Duration = Duration::from_mins(1);
 /// The number of consecutive failures that the doctor reports.
 const REPORTED_FAILURES: u32 = 3;
 
-pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor) {
-    if node.settings.alert_url.is_empty() {
-        return;
-    }
-    let heartbeat = Duration::from_secs(node.settings.alert_heartbeat_seconds.into());
-    let mut heartbeat_at = Instant::now();
-    let mut pace = Pace::default();
-    let mut bytes_max = BATCH_BYTES_MAX;
-    let mut failures = 0_u32;
-    let mut turn = 0_usize;
-    let mut refusals = Refusals::default();
-    let mut is_retry = false;
-    loop {
-        // Requests with refused alerts alternate with requests for the others.
-        is_retry = !is_retry && !refusals.is_empty();
-        let filter = refusals.filter(is_retry);
-        let batch = Batch::collect(alerts, &Silences::read(node), &filter, bytes_max, turn);
-        drop(filter);
-        let body = if batch.alerts.is_empty() {
-            if is_retry {
-                refusals.record_empty_retry();
-                continue;
-            }
-            bytes_max = BATCH_BYTES_MAX;
-            if !refusals.is_empty() {
-                continue;
-            }
-            let woken = alerts.sender_wakeup.notified();
-            if heartbeat.is_zero() {
-                woken.await;
-                continue;
-            }
-            if timeout_at(heartbeat_at, woken).await.is_ok() {
-                continue;
-            }
-            webhook::notice("heartbeat", &format!("Node {} is running.", node_name()))
-        } else {
-            chat::body(&batch.alerts)
-        };
+struct Sender<'a> {
+    alerts: &'a Alerts,
+    node: &'a Arc<Node>,
+    doctor: &'a Doctor,
+    pace: Pace,
+    refusals: Refusals,
+    first_attempts: Limits,
+    retries: Limits,
+    /// Whether a first attempt has failed since the last accepted request.
+    has_first_failure: bool,
+    /// The number of consecutive requests that have failed.
+    failures: u32,
+    heartbeat_at: Instant,
+}
 
-        let mut pause = Duration::ZERO;
-        if let Err(failure) = webhook::post(node, &body).await {
-            failures = failures.saturating_add(1);
-            report(doctor, &failure, failures);
-            pause = Duration::from_secs(failures.into()).min(LONG_PAUSE);
-            if let Failure::Refused {
-                status,
-                retry_after,
-            } = failure
-            {
-                pause = pause.max(retry_after);
-                if may_concern_one_alert(status, is_retry || bytes_max == BATCH_BYTES_MIN) {
-                    refusals.record_refusal(&batch.alerts, is_retry);
-                }
-                // Some receivers refuse a large body with 400.
-                if !is_retry
-                    && matches!(
-                        status,
-                        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::BAD_REQUEST
-                    )
-                {
-                    bytes_max = (batch.bytes / 2).max(BATCH_BYTES_MIN);
-                }
+/// The limits of the next request of one kind.
+struct Limits {
+    not_before: Instant,
+    bytes_max: usize,
+    /// The number of earlier requests.
+    turn: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Requested,
+    Postponed,
+    NothingWaits,
+}
+
+pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor) {
+    let limits = || Limits {
+        not_before: Instant::now(),
+        bytes_max: BATCH_BYTES_MAX,
+        turn: 0,
+    };
+    let mut sender = Sender {
+        alerts,
+        node,
+        doctor,
+        pace: Pace::default(),
+        refusals: Refusals::default(),
+        first_attempts: limits(),
+        retries: limits(),
+        has_first_failure: false,
+        failures: 0,
+        heartbeat_at: Instant::now(),
+    };
+    let mut prefers_retry = false;
+    loop {
+        // Both kinds are judged at the same time, so that the preferred one gets the next request.
+        let now = Instant::now();
+        let mut is_idle = true;
+        for is_retry in [prefers_retry, !prefers_retry] {
+            let step = if is_retry {
+                sender.retry(now).await
+            } else {
+                sender.send_new(now).await
+            };
+            is_idle &= step == Step::NothingWaits;
+            if step == Step::Requested {
+                prefers_retry = !is_retry;
+                break;
             }
-        } else {
-            failures = 0;
-            if is_retry {
-                refusals.record_accepted_retry(&batch.alerts);
-            }
-            doctor.set_delivery_finding(None);
-            heartbeat_at = Instant::now() + heartbeat;
-            batch.confirm(alerts);
         }
-        turn = turn.wrapping_add((!is_retry).into());
-        // A heartbeat must not delay an alert.
-        if !batch.alerts.is_empty() || failures > 0 {
-            sleep(pause.max(pace.pause_after(Instant::now()))).await;
+        if is_idle {
+            sender.wait_or_send_heartbeat().await;
+        } else {
+            sleep(SHORT_PAUSE).await;
         }
     }
 }
 
-/// Whether the receiver might accept the request without one of its alerts. A request that is too
-/// large is first reduced in size.
-fn may_concern_one_alert(status: StatusCode, is_reduced: bool) -> bool {
-    match status.as_u16() {
-        401 | 404 | 408 | 429 => false,
-        413 => is_reduced,
-        code => (400..=500).contains(&code),
+impl Sender<'_> {
+    async fn send_new(&mut self, now: Instant) -> Step {
+        if now < self.first_attempts.not_before {
+            return Step::Postponed;
+        }
+        let Limits {
+            bytes_max, turn, ..
+        } = self.first_attempts;
+        let refused = self.refusals.keys();
+        let batch = Batch::collect(
+            self.alerts,
+            self.node,
+            &|key| !refused.contains(key),
+            bytes_max,
+            turn,
+        );
+        if batch.alerts.is_empty() {
+            self.first_attempts.bytes_max = BATCH_BYTES_MAX;
+            return Step::NothingWaits;
+        }
+        let priority = if batch.has_only_storms() {
+            Priority::Storm
+        } else {
+            Priority::New
+        };
+        if !self.pace.allows(priority, now) {
+            return Step::Postponed;
+        }
+        self.first_attempts.turn += 1;
+        if let Err(failure) = self.send(&batch).await {
+            let is_reduced = self.first_attempts.reduce_size(&batch, &failure);
+            if !is_reduced || failure.status() != Some(StatusCode::PAYLOAD_TOO_LARGE) {
+                self.refusals.record_first_failure(&batch.alerts);
+            }
+            // If different alerts fail in a row, the fault is probably the receiver's.
+            if std::mem::replace(&mut self.has_first_failure, true) {
+                self.first_attempts.not_before = self.end_of_pause(&failure);
+            }
+        }
+        Step::Requested
+    }
+
+    async fn retry(&mut self, now: Instant) -> Step {
+        if self.refusals.is_empty() {
+            self.retries.bytes_max = BATCH_BYTES_MAX;
+            return Step::NothingWaits;
+        }
+        if now < self.retries.not_before || !self.pace.allows(Priority::Retry, now) {
+            return Step::Postponed;
+        }
+        let keys = self.refusals.next_retry();
+        // The many changes of one alert cannot be split by key.
+        let bytes_max = if keys.len() == 1 && self.failures > 1 {
+            BATCH_BYTES_MIN
+        } else {
+            self.retries.bytes_max
+        };
+        let batch = Batch::collect(
+            self.alerts,
+            self.node,
+            &|key| keys.contains(key),
+            bytes_max,
+            self.retries.turn,
+        );
+        if batch.alerts.is_empty() {
+            self.refusals.record_empty_retry();
+            return Step::Postponed;
+        }
+        self.retries.turn += 1;
+        match self.send(&batch).await {
+            Ok(()) => self.refusals.record_accepted_retry(&batch.alerts),
+            Err(failure) => {
+                if !self.retries.reduce_size(&batch, &failure) {
+                    self.retries.bytes_max = BATCH_BYTES_MAX;
+                }
+                self.refusals.record_failed_retry();
+            }
+        }
+        Step::Requested
+    }
+
+    async fn send(&mut self, batch: &Batch) -> Result<(), Failure> {
+        let start = Instant::now();
+        self.alerts
+            .ledger
+            .record_request(self.node, &batch.alerts)
+            .await;
+        let result = self.post(&chat::body(&batch.alerts)).await;
+        self.pace.record(start, Instant::now());
+        match &result {
+            Ok(()) => batch.confirm(self.alerts, self.node),
+            Err(failure) => {
+                self.retries.not_before = self.retries.not_before.max(self.end_of_pause(failure));
+            }
+        }
+        result
+    }
+
+    async fn wait_or_send_heartbeat(&mut self) {
+        let alerts = self.alerts;
+        let woken = alerts.sender_wakeup.notified();
+        if self.node.settings.alert_heartbeat_seconds == 0 {
+            woken.await;
+        } else if timeout_at(self.heartbeat_at, woken).await.is_err() {
+            let text = format!("Node {} is running.", node_name());
+            if let Err(failure) = self.post(&webhook::notice("heartbeat", &text)).await {
+                self.heartbeat_at = self.end_of_pause(&failure);
+            }
+        }
+    }
+
+    async fn post(&mut self, body: &Value) -> Result<(), Failure> {
+        let result = webhook::post(self.node, body).await;
+        if let Err(failure) = &result {
+            self.failures = self.failures.saturating_add(1);
+            report(self.doctor, failure, self.failures);
+        } else {
+            self.failures = 0;
+            self.has_first_failure = false;
+            self.doctor.set_delivery_finding(None);
+            let seconds = self.node.settings.alert_heartbeat_seconds;
+            self.heartbeat_at = Instant::now() + Duration::from_secs(seconds.into());
+        }
+        result
+    }
+
+    fn end_of_pause(&self, failure: &Failure) -> Instant {
+        let pause = Duration::from_secs(self.failures.into()).min(LONG_PAUSE);
+        Instant::now() + pause.max(failure.retry_after())
+    }
+}
+
+impl Limits {
+    /// Halves the size limit if a batch may have been too large. Returns whether it did.
+    fn reduce_size(&mut self, batch: &Batch, failure: &Failure) -> bool {
+        let bytes = batch.bytes.min(self.bytes_max);
+        // Some receivers refuse a large body with 400.
+        let may_be_too_large = bytes > BATCH_BYTES_MIN
+            && matches!(
+                failure.status(),
+                Some(StatusCode::PAYLOAD_TOO_LARGE | StatusCode::BAD_REQUEST)
+            );
+        if may_be_too_large {
+            self.bytes_max = (bytes / 2).max(BATCH_BYTES_MIN);
+        }
+        may_be_too_large
     }
 }
 
@@ -142,132 +268,4 @@ fn report(doctor: &Doctor, failure: &Failure, failures: u32) {
                `menzil alerts test`. The waiting alerts are sent when the receiver answers.";
     let finding = Finding::new(Kind::AlertDelivery, "alert_url", text, fix.to_owned());
     doctor.set_delivery_finding(Some(finding));
-}
-
-/// The starts and ends of one request.
-#[derive(Default)]
-struct Batch {
-    alerts: Vec<Alert>,
-    bytes: usize,
-    /// The feeds, each with the ascending indexes in its queue of the changes that the batch has.
-    feeds: Vec<(Arc<Feed>, Vec<usize>)>,
-}
-
-impl Batch {
-    /// Takes from the findings and from each feed in turn, so that a storm in one of them does not
-    /// delay the others. `turn` selects the first feed.
-    fn collect(
-        alerts: &Alerts,
-        silences: &Silences,
-        filter: &Filter<'_>,
-        bytes_max: usize,
-        turn: usize,
-    ) -> Self {
-        let mut findings = alerts.tracker.lock().pending(silences).into_iter();
-        let all_feeds = alerts.feeds.lock().clone();
-        let mut feeds = Vec::new();
-        for feed in &all_feeds {
-            let mut state = feed.state.lock();
-            state.remove_silenced(silences);
-            // A change that is queued after this check could be silenced, so it is not taken.
-            if !state.queue.is_empty() {
-                feeds.push((feed, 0..state.queue.len(), Vec::new()));
-            }
-        }
-        let first = turn.checked_rem(feeds.len()).unwrap_or(0);
-        feeds.rotate_left(first);
-
-        let mut batch = Self::default();
-        let has_room =
-            |batch: &Self| batch.bytes < bytes_max && batch.alerts.len() < filter.count_max;
-        while has_room(&batch) {
-            let count_before = batch.alerts.len();
-            if let Some(alert) = findings.find(|alert| filter.accepts(alert)) {
-                batch.push(alert);
-            }
-            for (feed, remaining, taken) in &mut feeds {
-                let state = feed.state.lock();
-                while has_room(&batch)
-                    && let Some(index) = remaining.next()
-                    && let Some((_, alert)) = state.queue.get(index)
-                {
-                    if filter.accepts(alert) {
-                        batch.push(alert.clone());
-                        taken.push(index);
-                        break;
-                    }
-                }
-            }
-            if batch.alerts.len() == count_before {
-                break;
-            }
-        }
-        let feeds = feeds
-            .into_iter()
-            .map(|(feed, _, taken)| (Arc::clone(feed), taken))
-            .collect();
-        Self { feeds, ..batch }
-    }
-
-    fn push(&mut self, alert: Alert) {
-        self.bytes += serde_json::to_vec(&alert).map_or(0, |json| json.len());
-        self.alerts.push(alert);
-    }
-
-    fn confirm(&self, alerts: &Alerts) {
-        for (feed, taken) in &self.feeds {
-            let mut state = feed.state.lock();
-            for index in taken.iter().rev() {
-                state.queue.remove(*index);
-            }
-        }
-        let mut tracker = alerts.tracker.lock();
-        for alert in &self.alerts {
-            tracker.confirm(alert);
-        }
-        alerts.store_wakeup.notify_one();
-    }
-}
-
-/// The times at which the requests of the last minute ended.
-#[derive(Default)]
-struct Pace {
-    requests: VecDeque<Instant>,
-}
-
-impl Pace {
-    /// Records a request, and returns the shortest pause before the next one.
-    fn pause_after(&mut self, now: Instant) -> Duration {
-        self.requests.retain(|request| now - *request <= MINUTE);
-        self.requests.push_back(now);
-        if self.requests.len() < BURST_REQUESTS {
-            SHORT_PAUSE
-        } else {
-            LONG_PAUSE
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_minute_has_more_than_ten_requests() {
-        for idle_seconds in 0..70 {
-            for storm_requests in 1..15 {
-                let mut pace = Pace::default();
-                let mut now = Instant::now();
-                let mut times = Vec::new();
-                for number in 0..100 {
-                    times.push(now);
-                    now += pace.pause_after(now);
-                    if number % storm_requests == 0 {
-                        now += Duration::from_secs(idle_seconds);
-                    }
-                }
-                assert!(times.windows(11).all(|run| run[10] - run[0] > MINUTE));
-            }
-        }
-    }
 }

@@ -47,6 +47,13 @@ impl Tracker {
             .is_some_and(|entry| entry.alert.is_firing())
     }
 
+    /// Whether an alert is firing, or its end waits to be sent.
+    pub(super) fn will_end(&self, key: &Key) -> bool {
+        self.entries
+            .get(key)
+            .is_some_and(|entry| !entry.is_finished())
+    }
+
     /// Records a finding that exists now. Returns the alert if it starts or becomes serious.
     pub(super) fn observe(&mut self, mut alert: Alert, now_ms: u64) -> Option<Alert> {
         let mut delivered = None;

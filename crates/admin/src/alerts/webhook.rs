@@ -26,6 +26,15 @@ pub(super) struct Webhook {
     client: HttpClient,
 }
 
+/// A setting of alerts is invalid. Each variant has a message that names its setting.
+#[derive(Debug)]
+pub enum SettingsError {
+    /// `alert_url` is not a valid URL.
+    Url(String),
+    /// The trusted CAs cannot be read.
+    TrustedCas(String),
+}
+
 pub(crate) enum Failure {
     Unreachable(String),
     Refused {
@@ -36,10 +45,12 @@ pub(crate) enum Failure {
 
 impl Webhook {
     /// Reads the trusted CAs, which blocks the thread.
-    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+    pub(super) fn new(settings: &Settings) -> Result<Self, SettingsError> {
         Ok(Self {
-            url: parse_url("alert_url", &settings.alert_url)?,
-            client: HttpClient::with_proxy(tls::alert_config(settings)?),
+            url: parse_url("alert_url", &settings.alert_url).map_err(SettingsError::Url)?,
+            client: HttpClient::with_proxy(
+                tls::alert_config(settings).map_err(SettingsError::TrustedCas)?,
+            ),
         })
     }
 }
@@ -81,6 +92,31 @@ pub(crate) fn notice(status: &str, text: &str) -> Value {
         "node": node_name(),
         "alerts": [],
     })
+}
+
+impl fmt::Display for SettingsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Url(message) | Self::TrustedCas(message)) = self;
+        f.write_str(message)
+    }
+}
+
+impl std::error::Error for SettingsError {}
+
+impl Failure {
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Unreachable(_) => None,
+            Self::Refused { status, .. } => Some(*status),
+        }
+    }
+
+    pub(super) fn retry_after(&self) -> Duration {
+        match self {
+            Self::Unreachable(_) => Duration::ZERO,
+            Self::Refused { retry_after, .. } => *retry_after,
+        }
+    }
 }
 
 impl fmt::Display for Failure {

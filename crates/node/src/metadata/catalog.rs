@@ -72,6 +72,9 @@ pub struct Catalog {
     pub audit: audit::AuditTrail,
     /// The alerts of the doctor whose end `alert_url` has yet to accept, by a digest of their keys.
     pub alerts: Section<1, Value>,
+    /// The alerts that the receiver at `alert_url` may believe to be firing, as JSON. The key is
+    /// the virtual host, which is empty for findings, and such a digest.
+    pub open_alerts: Section<2, String>,
     /// The silences of alerts, keyed by virtual host, which may be empty, and by such a digest.
     pub silences: Section<2, Value>,
 }
@@ -208,7 +211,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 24] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 25] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.deleted_default_users),
@@ -233,6 +236,7 @@ impl Catalog {
             ("audit-counts", &mut self.audit.counts),
             ("audit-cursor", &mut self.audit.cursors),
             ("alert", &mut self.alerts),
+            ("open-alert", &mut self.open_alerts),
             ("silence", &mut self.silences),
         ]
     }

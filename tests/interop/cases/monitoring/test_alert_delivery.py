@@ -3,6 +3,7 @@
 import json
 import time
 
+import pytest
 from cluster import Cluster
 from command_line import NO_PORTS, menzil
 from management import path
@@ -17,13 +18,16 @@ from support.alert_receiver import (
     receiver,  # noqa: F401
     send_reading,
 )
+from support.collection_files import restore
 from support.doctor_repairs import clears, follow
 from support.http_receiver import response
 from support.polling import until
 from support.system_events import GUEST, event, subscribed
 from test_access import rabbit_hash
+from test_backup import following
 
 WARM = f"{COLLECTION}:warm:cold/"
+DEAD = {"name": "dead", "silent_seconds": 1}
 
 
 def test_findings_beyond_the_tenth_start_and_end(node, receiver):
@@ -65,6 +69,74 @@ def test_a_refused_alert_is_kept_and_blocks_no_others(node, receiver):
     receiver.wait(f"{WARM}good")
     receiver.status = lambda _: 200
     receiver.wait(f"{WARM}bad")
+
+
+@pytest.mark.parametrize("answer", [None, 404, response(429, "Retry-After: 300")], ids=["closed", "404", "429"])
+def test_no_kind_of_failure_of_one_alert_blocks_the_next(node, receiver, answer):
+    receiver.status = lambda request: answer if b"cold/bad" in request.body else 200
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "bad", 12)
+    until(lambda: any(b"cold/bad" in request.body for request in receiver.requests))
+    send_reading(api, "good", 12)
+    receiver.wait(f"{WARM}good")
+
+
+def test_an_alert_overtakes_a_storm_of_its_collection(node, receiver):
+    """The receiver refuses the storm, which therefore never ends."""
+    receiver.status = lambda request: 503 if b":frozen" in request.body and b":warm:" not in request.body else 200
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    frozen = {"name": "frozen", "field": "celsius", "below": 0}
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": [*RULE["alerts"], frozen]})
+    client = broker.mqtt("fleet")
+    for device in range(3500):
+        client.publish(f"cold/{device}", b'{"celsius": -4}', int(device % 100 == 99))
+    send_reading(api, "fridge", 12)
+    receiver.wait(f"{WARM}fridge")
+
+
+@pytest.mark.parametrize("loss", ["collection", "vhost", "file"])
+def test_an_alert_whose_state_is_lost_ends_after_a_restart(node, receiver, loss):
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    api.put("vhosts/shop")
+    api.put("permissions/shop/guest", {"read": ".*", "configure": ".*", "write": ".*"})
+    api.put("ingest-rules/shop/readings", RULE)
+    api.post("mqtt/publish/shop", {"topic": "cold/a", "payload": '{"celsius": 12}', "qos": 1})
+    start = receiver.wait("vhost:shop:collection:readings:warm")
+    receiver.status = lambda _: 503
+    if loss == "collection":
+        api.delete("ingest-rules/shop/readings")
+        api.delete("collections/shop/readings")
+    elif loss == "vhost":
+        api.delete("vhosts/shop")
+    broker.stop()
+    if loss == "file":
+        [file] = broker.data.glob("collections/*shop*")
+        file.unlink()
+        menzil("journal", "repair", broker.data)
+    receiver.status = lambda _: 200
+    broker.start()
+    end = receiver.wait(start["key"], "resolved")
+    assert all(end[field] == start[field] for field in ("since", "vhost", "object", "name", "topic", "field"))
+
+
+def test_a_restore_ends_only_the_alerts_that_it_has_lost(node, receiver, tmp_path):
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": [*RULE["alerts"], DEAD]})
+    with following(broker, tmp_path / "backup") as backup:
+        send_reading(api, "a", 12)
+        receiver.wait(f"{COLLECTION}:dead")
+        receiver.status = lambda _: 503
+        api.put("ingest-rules/%2F/readings", RULE)
+        broker.stop()
+        backup.wait(120)
+    receiver.status = lambda _: 200
+    restore(broker, tmp_path / "backup", "restored")
+    receiver.wait(f"{COLLECTION}:dead", "resolved")
+    assert receiver.alerts(WARM) and not receiver.alerts(WARM, "resolved")
 
 
 @clears("alert_delivery")

@@ -1,0 +1,150 @@
+//! Selects the starts and ends of one request.
+//!
+//! Its *sources* are the findings, the ends of orphans, and each outbox of each feed. A batch takes
+//! from them in turn, so that a storm in one does not delay the others.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use menzil_node::driver::Node;
+
+use super::Alerts;
+use super::alert::Alert;
+use super::feeds::Feed;
+use super::key::Key;
+use super::silences::Silences;
+
+/// A source that has this many changes in a request has a storm.
+const STORM_CHANGES: usize = 20;
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) alerts: Vec<Alert>,
+    pub(super) bytes: usize,
+    sources: Vec<Source>,
+}
+
+struct Source {
+    origin: Origin,
+    /// The indexes of the changes that have not been considered.
+    remaining: Range<usize>,
+    /// The ascending indexes of the changes that the batch has.
+    taken: Vec<usize>,
+}
+
+enum Origin {
+    Findings(Vec<Alert>),
+    Orphans(Vec<Alert>),
+    Outbox { feed: Arc<Feed>, name: String },
+}
+
+impl Batch {
+    /// Takes changes of the wanted alerts. `turn` selects the first source.
+    pub(super) fn collect(
+        alerts: &Alerts,
+        node: &Node,
+        is_wanted: &dyn Fn(&Key) -> bool,
+        bytes_max: usize,
+        turn: usize,
+    ) -> Self {
+        let ends = alerts.ledger.ends(node);
+        let mut sources = sources(alerts, &Silences::read(node));
+        sources.push(Source::new(
+            ends.len(),
+            Origin::Orphans(ends.values().cloned().collect()),
+        ));
+        sources.retain(|source| !source.remaining.is_empty());
+        let first = turn.checked_rem(sources.len()).unwrap_or(0);
+        sources.rotate_left(first);
+
+        let mut batch = Self::default();
+        while sources.iter().any(|source| !source.remaining.is_empty()) && batch.bytes < bytes_max {
+            for source in &mut sources {
+                let has_orphans = matches!(source.origin, Origin::Orphans(_));
+                if batch.bytes < bytes_max
+                    && let Some(alert) = source
+                        .take(|key| is_wanted(key) && (has_orphans || !ends.contains_key(key)))
+                {
+                    batch.bytes += serde_json::to_vec(&alert).map_or(0, |json| json.len());
+                    batch.alerts.push(alert);
+                }
+            }
+        }
+        sources.retain(|source| !source.taken.is_empty());
+        Self { sources, ..batch }
+    }
+
+    pub(super) fn has_only_storms(&self) -> bool {
+        self.sources
+            .iter()
+            .all(|source| source.taken.len() >= STORM_CHANGES)
+    }
+
+    /// Records that the receiver has accepted the batch.
+    pub(super) fn confirm(&self, alerts: &Alerts, node: &Node) {
+        alerts.ledger.confirm(node, &self.alerts);
+        for Source { origin, taken, .. } in &self.sources {
+            match origin {
+                Origin::Findings(findings) => {
+                    let mut tracker = alerts.tracker.lock();
+                    for alert in taken.iter().filter_map(|index| findings.get(*index)) {
+                        tracker.confirm(alert);
+                    }
+                    alerts.store_wakeup.notify_one();
+                }
+                Origin::Orphans(_) => {}
+                Origin::Outbox { feed, name } => {
+                    if let Some(outbox) = feed.state.lock().outboxes.get_mut(name) {
+                        for index in taken.iter().rev() {
+                            outbox.queue.remove(*index);
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the findings and the outboxes, without the changes that silences withhold.
+fn sources(alerts: &Alerts, silences: &Silences) -> Vec<Source> {
+    let findings = alerts.tracker.lock().pending(silences);
+    let mut sources = vec![Source::new(findings.len(), Origin::Findings(findings))];
+    let feeds = alerts.feeds.lock().clone();
+    for feed in &feeds {
+        let mut state = feed.state.lock();
+        state.remove_silenced(silences);
+        for (name, outbox) in &state.outboxes {
+            let origin = Origin::Outbox {
+                feed: Arc::clone(feed),
+                name: name.clone(),
+            };
+            // A change that is queued later could be silenced, so it is not taken.
+            sources.push(Source::new(outbox.queue.len(), origin));
+        }
+    }
+    sources
+}
+
+impl Source {
+    fn new(count: usize, origin: Origin) -> Self {
+        Self {
+            origin,
+            remaining: 0..count,
+            taken: Vec::new(),
+        }
+    }
+
+    fn take(&mut self, is_wanted: impl Fn(&Key) -> bool) -> Option<Alert> {
+        let copy = |alert: &Alert| is_wanted(&alert.key).then(|| alert.clone());
+        self.remaining.find_map(|index| {
+            let alert = match &self.origin {
+                Origin::Findings(list) | Origin::Orphans(list) => copy(list.get(index)?),
+                Origin::Outbox { feed, name } => {
+                    copy(&feed.state.lock().outboxes.get(name)?.queue.get(index)?.1)
+                }
+            }?;
+            self.taken.push(index);
+            Some(alert)
+        })
+    }
+}
