@@ -39,10 +39,11 @@ pub(crate) async fn preview(
         Some(name) => ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name)
             .into_iter()
             .find(|rule| rule.name() == name)
-            .ok_or_else(|| format!("there is no ingest rule {name:?}")),
-        None => unsaved_rule(sample.rule),
+            .ok_or_else(|| {
+                ApiError::bad_request(format_args!("there is no ingest rule {name:?}"))
+            })?,
+        None => unsaved_rule(sample.rule)?,
     };
-    let rule = rule.map_err(ApiError::bad_request)?;
     let payload = match sample.payload_encoding.as_deref() {
         None | Some("string") => sample.payload.into_bytes(),
         Some("base64") => Base64::decode_vec(&sample.payload)
@@ -58,16 +59,18 @@ pub(crate) async fn preview(
     run_blocking(move || ok(&Preview::new(&rule, &topic, &payload, now_ms))).await
 }
 
-fn unsaved_rule(value: Value) -> Result<IngestRule, String> {
+fn unsaved_rule(value: Value) -> Result<IngestRule, ApiError> {
     let Value::Object(mut fields) = value else {
-        return Err("rule must be the name of an ingest rule, or an object".to_owned());
+        return Err(ApiError::bad_request(
+            "rule must be the name of an ingest rule, or an object",
+        ));
     };
     fields.insert("name".to_owned(), "preview".into());
     fields.insert("collection".to_owned(), "preview".into());
-    let mut rule = parse_rule(fields)?;
+    let mut rule = parse_rule(fields).map_err(ApiError::bad_request)?;
     if rule.topic.is_none() && rule.exchange.is_none() {
         rule.topic = Some("#".to_owned());
     }
-    rule.check()?;
+    rule.check().map_err(ApiError::bad_request)?;
     Ok(rule)
 }

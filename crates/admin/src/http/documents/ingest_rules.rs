@@ -103,7 +103,7 @@ pub(crate) async fn put(
 ) -> Reply {
     let invalid =
         |reason: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {reason}"));
-    let rule = parse_rule(fields).map_err(invalid)?;
+    let rule = parse_rule(fields).map_err(|error| invalid(error.to_string()))?;
     let rule = IngestRule {
         vhost: Some(vhost.clone()),
         name: Some(name.clone()),
@@ -136,11 +136,13 @@ pub(crate) async fn put(
     created(is_new.await?)
 }
 
-pub(super) fn parse_rule(mut fields: serde_json::Map<String, Value>) -> Result<IngestRule, String> {
+pub(super) fn parse_rule(
+    mut fields: serde_json::Map<String, Value>,
+) -> Result<IngestRule, serde_path_to_error::Error<serde_json::Error>> {
     // A client may send back the response of a `GET`, so its read-only fields are ignored.
     fields.remove(FROM_SETTINGS);
     fields.remove(SUSPENDED);
-    serde_path_to_error::deserialize(Value::Object(fields)).map_err(|error| error.to_string())
+    serde_path_to_error::deserialize(Value::Object(fields))
 }
 
 /// Deletes an ingest rule. Its collection and documents stay.
