@@ -88,7 +88,7 @@ impl Rule {
         }
     }
 
-    fn reading_rule(&self, reads_padded_integers: bool) -> ReadingRule {
+    fn reading_rule(&self) -> ReadingRule {
         let Self { config, mapping } = self;
         let fields = config.fields.iter().flatten().map(|field| FieldRange {
             name: field.name.clone(),
@@ -105,7 +105,6 @@ impl Rule {
             level_names: level_names.map(str::to_owned).collect(),
             fields: fields.collect(),
             has_split_path: config.split_path.is_some(),
-            reads_padded_integers,
             senml: config.senml,
             text_numbers: config.text_numbers,
             booleans: config.booleans,
@@ -289,9 +288,7 @@ impl Rules {
                 || (has_shapes && rule.config.exchange.is_some())
         });
         ReadingRules {
-            rules: rules
-                .map(|rule| rule.reading_rule(self.has_device_options))
-                .collect(),
+            rules: rules.map(Rule::reading_rule).collect(),
             time_fields: self.time_fields(),
         }
     }

@@ -33,8 +33,6 @@ pub struct ReadingRule {
     pub fields: Vec<FieldRange>,
     /// Whether the rule splits at a path.
     pub has_split_path: bool,
-    /// Whether a `payload` such as `007`, which could also be a code, is a reading.
-    pub reads_padded_integers: bool,
     /// Whether documents are records of RFC 8428.
     pub senml: Option<bool>,
     /// Whether a number in a string is a reading.

@@ -85,6 +85,16 @@ pub(super) fn visit(
     reader.scan(path_buffer, each, None)
 }
 
+/// Like [`visit`], but includes the readings of a repeat, which alerts need.
+pub(super) fn visit_with_repeats(
+    row: &Row,
+    state: &State,
+    path_buffer: &mut String,
+    each: &mut dyn FnMut(&str, f64),
+) -> i64 {
+    DocumentReader::from_state(row, state).scan(path_buffer, each, None)
+}
+
 /// Returns the topic of a document's series.
 pub(super) fn topic<'a>(row: &'a Row, state: &State) -> Cow<'a, str> {
     let rules = state.details.rules.rules_of(row.id).unwrap_or_default();
@@ -388,9 +398,9 @@ impl Values<'_> {
         let Some(text) = self.payload.text.take() else {
             return;
         };
-        // The payloads `007` and `{"payload":"007"}` have the same document.
+        // A hexadecimal code such as `01e5` would be read as a number with an exponent.
         let is_code =
-            !self.rule.reads_padded_integers && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+            text.contains(['e', 'E']) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if self.payload.is_base64 {
             if !self.payload.has_other_fields {
                 let bytes = Base64::decode_vec(&text).unwrap_or_default();

@@ -101,6 +101,16 @@ def test_a_rebuild_applies_the_corrected_rule(node, sink):
     assert fields(own.api()) == ["air.rh", "temp"]
 
 
+def test_a_rebuild_applies_a_corrected_time_zone(node, sink):
+    own = node(**sink)
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": "2026-01-02T%02d:00:00", "temp": %d}' % (n, n)) for n in range(6)])
+    docs = documents(own.api())
+    set_rule(own, timezone="Europe/Istanbul")
+    correct(own.api(), REBUILD)
+    check(own.api(), [one | {"_time": one["_time"] - 3 * HOUR} for one in docs])
+
+
 def test_rollups_that_are_older_than_the_documents_are_kept(node):
     own = node()
     api, at = own.api(), ["readings", "--data-dir", own.data]
