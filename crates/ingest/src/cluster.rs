@@ -12,6 +12,7 @@ mod catch_up;
 mod connection;
 pub(crate) mod corrections;
 mod followers;
+mod hand_over;
 mod link;
 mod message;
 mod series;
@@ -34,6 +35,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
 use followers::{Followers, Progress};
+use hand_over::HandOver;
 
 /// How long a change of indexes waits for a majority.
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
@@ -55,6 +57,7 @@ pub(crate) struct Leader {
     followers: Mutex<Followers>,
     /// Signals a change of `followers`.
     changed: Condvar,
+    hand_over: Mutex<Option<HandOver>>,
 }
 
 impl Leader {
@@ -73,6 +76,7 @@ impl Leader {
             prepared: Mutex::new(Err(not_prepared())),
             followers: Mutex::default(),
             changed: Condvar::new(),
+            hand_over: Mutex::default(),
             shard,
         }))
     }

@@ -39,7 +39,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Whether this node's copy and the member's, which has rows up to `remote_id`, differ in the
-    /// last row of the shorter one. Two leaders can have split a message under different rules, and
+    /// last rows of the shorter one. Two leaders can have split a message under different rules, and
     /// neither copy then continues the other.
     pub(super) fn has_conflict(
         &mut self,
@@ -65,7 +65,19 @@ impl<'a> Connection<'a> {
                 !has_expired && page.rows.first() != Some(row)
             })
         };
-        Ok(lacks_row_of(&own, &remote) || lacks_row_of(&remote, &own))
+        if lacks_row_of(&own, &remote) || lacks_row_of(&remote, &own) {
+            return Ok(true);
+        }
+
+        // Equal rows can follow that message, whose first row has the same id in both copies.
+        let checksums = copies.recent_checksums(&local.name, id)?;
+        let differing = self.request_page(&Request::Compare(local.name.clone(), id, checksums))?;
+        let Some(row) = differing.rows.first() else {
+            return Ok(false);
+        };
+        // A checksum can itself be damaged, so only the rows decide.
+        let page = copies.read_row(&local.name, row.id)?;
+        Ok(page.rows.first().is_some_and(|own| own != row))
     }
 
     fn request_page(&mut self, request: &Request) -> Result<Page, Error> {

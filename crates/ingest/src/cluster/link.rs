@@ -22,12 +22,15 @@ use super::connection::Connection;
 use super::corrections::is_running;
 use super::followers::{Followers, OpenCollection};
 use super::message::Request;
-use super::series::{Sender, has_series};
+use super::series::Sender;
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
 /// How often a link asks for the member's copies, in case the member has lost them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The same while the member lacks series, which are then tried again.
+const SERIES_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a failure doubles from `RETRY_MIN` to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_millis(25);
@@ -41,15 +44,12 @@ struct Link<'a> {
     remote_copies: Vec<CopyState>,
     /// The progress of sending the collections' time series to the member.
     series: Sender,
-    /// The member's copies whose last row has been compared with this node's.
+    /// The member's copies whose last rows have been compared with this node's.
     compared: BTreeSet<Generation>,
-}
-
-/// What a member is sent of a collection.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Contents {
-    Rows,
-    RowsAndSeries,
+    /// Why the series of some collections cannot be sent. Their rows are still sent.
+    series_errors: BTreeMap<Generation, Error>,
+    /// The number of consecutive checks that have found such errors.
+    series_failures: u64,
 }
 
 impl Leader {
@@ -95,6 +95,8 @@ impl<'a> Link<'a> {
             remote_copies: Vec::new(),
             series: Sender::default(),
             compared: BTreeSet::new(),
+            series_errors: BTreeMap::new(),
+            series_failures: 0,
         };
         let mut pause = RETRY_MIN;
         while link.is_needed() {
@@ -142,7 +144,8 @@ impl<'a> Link<'a> {
             self.series = Sender::default();
         }
         self.remote_copies = listed;
-        Sender::request_progress(leader, &mut self.connection)?;
+        self.clear_series_errors();
+        self.series.request_progress(leader, &mut self.connection)?;
         let mut is_fetching = self.connection.is_fetching()?;
         self.report_fetching(is_fetching);
         let corrections = self.connection.list_corrections(leader)?;
@@ -158,7 +161,7 @@ impl<'a> Link<'a> {
         self.report(Ok(self.remote_copies.clone()));
 
         let began = Instant::now();
-        while self.is_needed() && began.elapsed() < CHECK_INTERVAL {
+        while self.is_needed() && began.elapsed() < self.check_interval() {
             let revision = leader.followers.lock().revision;
             // A member that has lost its file is fetching until it has been sent every collection.
             // The leader sends only the collections that it has opened, which means brought up to
@@ -177,7 +180,7 @@ impl<'a> Link<'a> {
                     continue;
                 }
             }
-            if can_finish_fetch {
+            if can_finish_fetch && self.series_errors.is_empty() {
                 self.connection.request_copy_states(&Request::FinishFetch)?;
                 is_fetching = false;
                 self.report_fetching(false);
@@ -188,6 +191,26 @@ impl<'a> Link<'a> {
             }
         }
         Ok(())
+    }
+
+    fn check_interval(&self) -> Duration {
+        if self.series_errors.is_empty() {
+            CHECK_INTERVAL
+        } else {
+            SERIES_RETRY_INTERVAL
+        }
+    }
+
+    /// Lets all series be tried again, and warns once if a retry has failed.
+    fn clear_series_errors(&mut self) {
+        let Some((_, error)) = std::mem::take(&mut self.series_errors).pop_first() else {
+            self.series_failures = 0;
+            return;
+        };
+        self.series_failures += 1;
+        if self.series_failures == 2 {
+            self.warn(&error);
+        }
     }
 
     /// Whether all of the member's copies have the leader's corrections.
@@ -217,7 +240,7 @@ impl<'a> Link<'a> {
         let mut followers = self.leader.followers.lock();
         self.leader
             .changed
-            .wait_while_for(&mut followers, is_idle, CHECK_INTERVAL)
+            .wait_while_for(&mut followers, is_idle, self.check_interval())
     }
 
     /// Removes the member's copies of collections that no longer exist. Copies with the default
@@ -252,28 +275,17 @@ impl<'a> Link<'a> {
     fn send_pages(&mut self, copies: &Copies) -> Result<bool, Error> {
         let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
-        let spares_disk = self.leader.should_spare_disk(self.peer);
-        let mut withholds_series = false;
         for (name, opened) in collections {
             let is_sent = self.sent_revisions().get(&opened.generation) == Some(&opened.revision);
             if is_sent || !self.leader.is_aligned(self.peer, opened.generation) {
                 continue;
             }
-            let is_transferring = self.series.is_transferring(opened.generation);
-            has_more |= if spares_disk && has_series(copies, &name, opened.generation)? {
-                withholds_series = true;
-                self.series.cancel_transfer(opened.generation);
-                self.send_rows(copies, &name, opened, Contents::Rows)?
-            } else if is_transferring {
-                self.send_series(copies, &name, opened.generation)?
+            has_more |= if self.series.is_transferring(opened.generation) {
+                self.send_series(copies, &name, opened.generation);
+                true
             } else {
-                self.send_rows(copies, &name, opened, Contents::RowsAndSeries)?
+                self.send_rows(copies, &name, opened)?
             };
-        }
-        if withholds_series && !has_more {
-            return Err(Error::Unavailable(
-                "the series would fill its disk: add disk space".to_owned(),
-            ));
         }
         Ok(has_more)
     }
@@ -284,7 +296,6 @@ impl<'a> Link<'a> {
         copies: &Copies,
         name: &CollectionName,
         opened: OpenCollection,
-        contents: Contents,
     ) -> Result<bool, Error> {
         let remote_before = self
             .remote_copies
@@ -299,7 +310,7 @@ impl<'a> Link<'a> {
         if let Some(remote) = &remote_before
             && !self.compared.contains(&opened.generation)
         {
-            self.compare_last_row(copies, &page.source, remote)?;
+            self.compare_last_rows(copies, &page.source, remote)?;
         }
         let source = page.source.clone();
         let is_last = page.is_last;
@@ -322,10 +333,10 @@ impl<'a> Link<'a> {
         // A member's copy that is ahead of the leader's never becomes equal to it, so sending also
         // ends if a page has changed nothing.
         let has_all_rows = remote_after == remote_before || remote_after == Some(source);
-        if contents == Contents::Rows {
+        if self.series_errors.contains_key(&opened.generation) {
             return Ok(!has_all_rows);
         }
-        let series_are_behind = is_last && self.send_series(copies, name, opened.generation)?;
+        let series_are_behind = is_last && self.send_series(copies, name, opened.generation);
         if series_are_behind || !has_all_rows {
             return Ok(true);
         }
@@ -336,7 +347,7 @@ impl<'a> Link<'a> {
     }
 
     /// Empties the member's copy and fails if this node's rows do not continue it.
-    fn compare_last_row(
+    fn compare_last_rows(
         &mut self,
         copies: &Copies,
         own: &CopyState,
@@ -360,9 +371,14 @@ impl<'a> Link<'a> {
         copies: &Copies,
         name: &CollectionName,
         generation: Generation,
-    ) -> Result<bool, Error> {
+    ) -> bool {
         self.series
             .send(self.leader, copies, &mut self.connection, name, generation)
+            .unwrap_or_else(|error| {
+                self.series.reset(generation);
+                self.series_errors.insert(generation, error);
+                true
+            })
     }
 
     fn report_fetching(&self, is_fetching: bool) {

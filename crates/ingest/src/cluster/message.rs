@@ -26,6 +26,7 @@ const REQUEST_IS_FETCHING: u64 = 4;
 const REQUEST_FINISH_FETCH: u64 = 5;
 const REQUEST_SERIES: u64 = 6;
 const REQUEST_READ_ROW: u64 = 7;
+const REQUEST_COMPARE: u64 = 8;
 
 const REPLY_STATES: u64 = 0;
 const REPLY_PAGE: u64 = 1;
@@ -60,6 +61,9 @@ pub(super) enum Request {
     Series(Box<SeriesRequest>),
     /// Asks for a page with only the row of the given id. The request needs release 0.4.
     ReadRow(CollectionName, u64),
+    /// Sends the checksums of the recent rows up to an id, and asks for a page with a row that
+    /// differs. The request needs release 0.4.
+    Compare(CollectionName, u64, Vec<u8>),
 }
 
 pub(super) enum Reply {
@@ -87,6 +91,12 @@ impl Request {
                 out.put_varint(REQUEST_READ_ROW);
                 out.put_long_string(name.as_str().as_bytes());
                 out.put_varint(*id);
+            }
+            Self::Compare(name, id, checksums) => {
+                out.put_varint(REQUEST_COMPARE);
+                out.put_long_string(name.as_str().as_bytes());
+                out.put_varint(*id);
+                out.put_long_string(checksums);
             }
             Self::Write(page) => {
                 out.put_varint(REQUEST_WRITE);
@@ -117,6 +127,7 @@ impl Request {
             REQUEST_LIST => Self::List,
             REQUEST_READ => Self::Read(input.name()?, input.number()?),
             REQUEST_READ_ROW => Self::ReadRow(input.name()?, input.number()?),
+            REQUEST_COMPARE => Self::Compare(input.name()?, input.number()?, input.bytes()?),
             REQUEST_WRITE => Self::Write(input.page()?),
             REQUEST_REMOVE => Self::Remove(input.name()?, input.generation()?),
             REQUEST_IS_FETCHING => Self::IsFetching,
@@ -213,8 +224,12 @@ impl FieldReader<'_> {
         self.reader.varint().ok()
     }
 
+    fn bytes(&mut self) -> Option<Vec<u8>> {
+        Some(self.reader.long_string().ok()?.to_vec())
+    }
+
     fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.reader.long_string().ok()?.to_vec()).ok()
+        String::from_utf8(self.bytes()?).ok()
     }
 
     fn json<T: serde::de::DeserializeOwned>(&mut self) -> Option<T> {

@@ -9,6 +9,7 @@
 //! of the IDs of a Raft group and of a backlog, the queue that supplies the collection's messages.
 
 mod alerts;
+mod space;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -21,13 +22,15 @@ use menzil_documents::series::correction::Run;
 use menzil_documents::series::{Page, Position, Series, State};
 use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
+use menzil_node::driver::Node;
 use menzil_node::feature_level;
 use serde::{Deserialize, Serialize};
 
 use super::connection::{Connection, malformed};
 use super::corrections::{self, CorrectionRequest};
 use super::followers::Followers;
-use super::{Leader, intended_voters, not_leader};
+use super::{Leader, not_leader};
+use crate::series::budget;
 
 /// A collection on the wire: its name, and the group and backlog of its generation.
 pub(super) type CollectionKey = (String, u64, u64);
@@ -50,6 +53,8 @@ pub(super) enum SeriesRequest {
     Corrections(CorrectionRequest),
     /// Asks to what size series may grow the member's file. It needs release 0.4.
     FileBytesMax,
+    /// Asks for the size of the used pages in the member's file. It needs release 0.4.
+    UsedBytes(CollectionKey),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,6 +69,7 @@ pub(super) enum SeriesReply {
     Alerts(Option<(AlertPage, Option<AlertPosition>)>),
     Corrections(Vec<(CollectionKey, Run)>),
     FileBytesMax(u64),
+    UsedBytes(u64),
 }
 
 /// Sends series to one other member.
@@ -73,10 +79,13 @@ pub(super) struct Sender {
     transfers: BTreeMap<Generation, Position>,
     /// The version of the member's alerts in its last reply.
     alert_versions: BTreeMap<Generation, AlertVersion>,
+    /// When the member last reported its disk space.
+    space_checked_at: Option<Instant>,
 }
 
 /// Executes a leader's request on this node's copies.
 pub(super) fn handle_request(
+    node: &Node,
     copies: &Copies,
     request: &SeriesRequest,
 ) -> Result<SeriesReply, Error> {
@@ -86,6 +95,7 @@ pub(super) fn handle_request(
     let (SeriesRequest::Follow(key, _)
     | SeriesRequest::Read(key, _)
     | SeriesRequest::Write(key, _)
+    | SeriesRequest::UsedBytes(key)
     | SeriesRequest::AlertVersion(key)
     | SeriesRequest::ReadAlerts(key, _)
     | SeriesRequest::WriteAlerts(key, _)) = request
@@ -105,12 +115,17 @@ pub(super) fn handle_request(
             return Err(malformed());
         }
         SeriesRequest::Follow(_, source) => {
-            let (state, has_more) = series.catch_up_step(source)?;
+            let (state, has_more) = series
+                .with_updates_max(budget::copy_updates_max(node))
+                .catch_up_step(source)?;
             SeriesReply::State(state, has_more)
         }
         SeriesRequest::Read(_, position) => SeriesReply::Page(series.read_page(*position)?),
         // After a page, the member always needs another request.
         SeriesRequest::Write(_, page) => SeriesReply::State(series.write_page(page)?, true),
+        SeriesRequest::UsedBytes(_) => {
+            SeriesReply::UsedBytes(series.used_file_bytes()?.cast_unsigned())
+        }
         SeriesRequest::AlertVersion(_) => {
             SeriesReply::AlertVersion(alerts::version_of(series.state()?.as_ref()))
         }
@@ -121,15 +136,6 @@ pub(super) fn handle_request(
             SeriesReply::State(series.write_alert_page(page)?, true)
         }
     })
-}
-
-pub(super) fn has_series(
-    copies: &Copies,
-    name: &CollectionName,
-    generation: Generation,
-) -> Result<bool, Error> {
-    let database = copies.database(name, generation);
-    Ok(Series::new(&database, name).state()?.is_some())
 }
 
 fn list_counted_ids(copies: &Copies) -> Result<SeriesReply, Error> {
@@ -146,6 +152,7 @@ fn list_counted_ids(copies: &Copies) -> Result<SeriesReply, Error> {
 impl Sender {
     /// Asks a member how far its series are counted, and how much space it has for them.
     pub(super) fn request_progress(
+        &mut self,
         leader: &Leader,
         connection: &mut Connection<'_>,
     ) -> Result<(), Error> {
@@ -163,19 +170,7 @@ impl Sender {
             .lock()
             .counted_ids
             .insert(connection.peer, counted_ids.collect());
-        if leader.node.has_feature_level(feature_level::RELEASE_0_4) {
-            let SeriesReply::FileBytesMax(bytes) =
-                connection.request_series(SeriesRequest::FileBytesMax)?
-            else {
-                return Err(malformed());
-            };
-            leader
-                .followers
-                .lock()
-                .file_bytes_max
-                .insert(connection.peer, bytes);
-        }
-        Ok(())
+        self.request_space(leader, connection)
     }
 
     /// Whether rollups are being transferred. Meanwhile no documents may be sent to the member. A
@@ -185,8 +180,10 @@ impl Sender {
         self.transfers.contains_key(&generation)
     }
 
-    pub(super) fn cancel_transfer(&mut self, generation: Generation) {
+    /// Forgets what was sent of a collection, after an error.
+    pub(super) fn reset(&mut self, generation: Generation) {
         self.transfers.remove(&generation);
+        self.alert_versions.remove(&generation);
     }
 
     /// Sends the next page of a collection's transfer, or otherwise the leader's state. Returns
@@ -229,6 +226,8 @@ impl Sender {
         if let Some(alerts) = &own_alerts {
             leader.record_sent_alerts(connection.peer, generation, alerts.last_change);
         }
+        self.request_space(leader, connection)?;
+        leader.check_member_space(connection.peer, copies, name, generation)?;
         let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
         };
@@ -296,47 +295,6 @@ impl Followers {
 }
 
 impl Leader {
-    /// Returns the largest file for which enough members have space to form a majority with this
-    /// node, or `None` if too few have reported that.
-    pub(crate) fn majority_file_bytes_max(&self) -> Option<u64> {
-        let local_id = self.cluster().ok()?.local_id();
-        let members = self.members()?;
-        let sizes = self.followers.lock().file_bytes_max.clone();
-        let fits_majority = |bytes: &u64| {
-            members.has_quorum(|voter| voter == local_id || sizes.get(&voter) >= Some(bytes))
-        };
-        // A sole voter has no limit.
-        sizes
-            .values()
-            .copied()
-            .chain([u64::MAX])
-            .filter(fits_majority)
-            .max()
-    }
-
-    /// Whether a member is to get no series, because they do not fit on its disk and a majority has
-    /// space without it.
-    pub(super) fn should_spare_disk(&self, member: NodeId) -> bool {
-        let (Some(copies), Ok(cluster)) = (&self.copies, self.cluster()) else {
-            return false;
-        };
-        let bytes = copies.disk_bytes();
-        let sizes = self.followers.lock().file_bytes_max.clone();
-        if sizes.get(&member).is_none_or(|max| *max >= bytes) {
-            return false;
-        }
-        let intended = intended_voters(&self.node, &self.shard).map(Members::from_voters);
-        let members = self.members();
-        let followers = self.followers.lock();
-        let has_space = |voters: Members| {
-            voters.has_quorum(|voter| {
-                let is_working = followers.copy_states.get(&voter).is_some_and(Result::is_ok);
-                voter == cluster.local_id() || (is_working && sizes.get(&voter) >= Some(&bytes))
-            })
-        };
-        members.is_some_and(has_space) && intended.is_none_or(has_space)
-    }
-
     /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
     /// The result is also recorded, because the leader approves a new set of Raft voters only once
     /// those voters have counted as far.
@@ -379,7 +337,8 @@ impl Leader {
         deadline: Instant,
     ) -> Result<(), Error> {
         let database = copies.database(name, generation);
-        let series = Series::new(&database, name);
+        let series =
+            Series::new(&database, name).with_updates_max(budget::copy_updates_max(&self.node));
         let local = series.state()?;
         let followers = self.followers.lock();
         followers.check_linked(others)?;
@@ -387,6 +346,7 @@ impl Leader {
             .iter()
             .filter_map(|(node, _)| Some((followers.counted_id(*node, generation)?, *node)))
             .collect();
+        let is_open = others.iter().any(|(_, copy)| followers.is_open(copy));
         drop(followers);
         let Some(&(counted_id, source_node)) = members.iter().max() else {
             return Ok(());
@@ -397,9 +357,18 @@ impl Leader {
         let may_lack_alerts = local
             .as_ref()
             .is_none_or(|local| local.alerts().is_some() || local.counted_id < counted_id);
-        if may_lack_alerts && self.node.has_feature_level(feature_level::RELEASE_0_4) {
-            let nodes: Vec<_> = members.iter().map(|(_, node)| *node).collect();
-            alerts::pull(self, series, &collection_key(name, generation), &nodes)?;
+        if !is_open && self.node.has_feature_level(feature_level::RELEASE_0_4) {
+            let key = collection_key(name, generation);
+            if may_lack_alerts {
+                let nodes: Vec<_> = members.iter().map(|(_, node)| *node).collect();
+                alerts::pull(self, series, &key, &nodes)?;
+            }
+            let is_behind = local
+                .as_ref()
+                .is_none_or(|local| local.counted_id < counted_id);
+            if is_behind && !self.may_catch_up(copies, key, source_node, is_needed)? {
+                return Ok(());
+            }
         }
         if let Some(local) = &local {
             if local.counted_id < counted_id {

@@ -73,6 +73,9 @@ fn answer(
         Request::List => Reply::States(copies.list()?),
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
         Request::ReadRow(name, id) => Reply::Page(copies.read_row(&name, id)?),
+        Request::Compare(name, id, checksums) => {
+            Reply::Page(copies.read_differing_row(&name, id, &checksums)?)
+        }
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
         Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
         Request::Series(request) if matches!(*request, SeriesRequest::FileBytesMax) => {
@@ -80,7 +83,7 @@ fn answer(
             Reply::Series(SeriesReply::FileBytesMax(bytes).into())
         }
         Request::Series(request) => {
-            Reply::Series(super::series::handle_request(&copies, &request)?.into())
+            Reply::Series(super::series::handle_request(&ingest.node, &copies, &request)?.into())
         }
         Request::FinishFetch => {
             copies.finish_fetch()?;

@@ -7,6 +7,7 @@
 
 use menzil_documents::Error;
 use menzil_model::Name;
+use menzil_node::driver::Node;
 
 use crate::Ingest;
 use crate::cluster::Leader;
@@ -28,6 +29,9 @@ const REBUILD_BYTES_MIN: u64 = 16 << 20;
 /// The margin consists of this and one segment of the journal.
 const MARGIN_BYTES: u64 = 8 << 20;
 
+/// The part of the margin that a cluster member may use if its series are needed.
+pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
+
 /// How far a backfill without spare space may get ahead of retention.
 const GROWTH_BYTES_MAX: i64 = 1 << 20;
 
@@ -42,6 +46,11 @@ impl DiskBudget {
     /// Returns the limit on the updates of a transaction that stores new documents.
     pub(super) fn for_append(target: &Target<'_>, documents: usize) -> usize {
         fitting_updates(target).max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
+    }
+
+    /// Whether a backfill could count the rest of a batch, so that an append need not count it all.
+    pub(super) fn has_room_for_backfill(target: &Target<'_>) -> bool {
+        has_room_for_rebuild(target.ingest, target.leader, &target.shard.name)
     }
 
     /// Returns the limit on the updates of a backfill's next transaction, or `None` if it must wait.
@@ -102,10 +111,23 @@ fn file_bytes(ingest: &Ingest, vhost: &Name) -> u64 {
 
 /// The disk of PostgreSQL is not known, and counts as unlimited.
 fn spare_bytes(ingest: &Ingest) -> u64 {
-    let node = &ingest.node;
-    if ingest.store.is_sqlite()
-        && let Some(free_bytes) = node.journal.free_bytes()
-    {
+    if ingest.store.is_sqlite() {
+        local_spare_bytes(&ingest.node)
+    } else {
+        u64::MAX
+    }
+}
+
+/// Returns the limit on the updates of a transaction in which a copy follows another.
+pub(crate) fn copy_updates_max(node: &Node) -> usize {
+    usize::try_from(local_spare_bytes(node) / UPDATE_BYTES)
+        .unwrap_or(usize::MAX)
+        .max(UPDATES_MIN)
+}
+
+/// Returns the spare space on this node's disk.
+pub(crate) fn local_spare_bytes(node: &Node) -> u64 {
+    if let Some(free_bytes) = node.journal.free_bytes() {
         return free_bytes
             .saturating_sub(node.alarms.usage().disk_free_limit)
             .saturating_sub(node.settings.segment_bytes.0 + MARGIN_BYTES);

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import sqlite3
 import time
 
@@ -13,7 +14,7 @@ from support.alert_receiver import receiver  # noqa: F401
 from support.corrections import DELETE
 from support.polling import until
 from support.replicated_documents import agreed_contents, ask, contents, ready, rollups, wait_for_equal_copies
-from support.series import AT
+from support.series import AT, DAY, START
 from test_full_disk import small_disk  # noqa: F401
 
 RULE = {"collection": "readings", "exchange": "amq.topic", "series": True, "split": True}
@@ -84,7 +85,7 @@ def test_a_leader_waits_for_the_only_member_with_the_old_rollups():
         until(lambda: all(rollups(node) == before for node in cluster))
 
 
-@pytest.mark.parametrize("mishap", ["second failover", "unfinished transfer"])
+@pytest.mark.parametrize("mishap", ["second failover", "unfinished transfer", "equal last row"])
 def test_rows_that_were_split_under_other_rules_are_not_continued(mishap):
     with Cluster(3, SETTINGS) as cluster:
         first, *others = begin(cluster, split_path="r")
@@ -93,6 +94,9 @@ def test_rows_that_were_split_under_other_rules_are_not_continued(mishap):
             refuse(node, "readings")
         publish(cluster, {"r": [{"c": 1}] * 3})
         until(lambda: contents(first) != before or cluster.leader() is not first)
+        if mishap == "equal last row":
+            publish(cluster, {"c": 2})
+            until(lambda: len(contents(first)["readings"]) >= 5 or cluster.leader() is not first)
         set_rule(cluster)
         for node in cluster:
             node.kill()
@@ -128,9 +132,29 @@ def test_a_leader_that_cannot_copy_the_excursions_does_not_continue_without_them
         first.kill()
         complete.start()
         until(lambda: cluster.leader() is not behind or FAILURE in behind.log)
-        sql(behind, "drop trigger refuse")
+        publish(cluster, {"c": 1})
         ready(cluster)
         assert ask(cluster, "GET", f"{AT}/excursions")["excursions"] == before != []
+        sql(behind, "drop trigger refuse")
+        wait_for_equal_copies(cluster.running())
+
+
+def test_a_leader_does_not_wait_for_unreadable_alerts_that_only_a_minority_has():
+    with Cluster(3, SETTINGS) as cluster:
+        first, *others = begin(cluster, alerts=[WARM])
+        for node in others:
+            refuse(node, "_alerts_readings")
+        publish(cluster, {"c": 9})
+        ready(cluster)
+        sql(first, "alter table _alerts_readings rename column details to unreadable")
+        others[1].kill()
+        first.ctl("move_leader", others[0].name)
+        until(lambda: "cannot copy the alerts" in others[0].log)
+        for node in others:
+            sql(node, "drop trigger refuse")
+        others[1].start()
+        ready(cluster)
+        assert len(ask(cluster, "GET", f"{AT}/excursions")["excursions"]) == 1
 
 
 def test_a_silence_is_not_delivered_before_a_majority_has_it(receiver):
@@ -168,3 +192,28 @@ def test_a_member_without_space_gets_series_only_if_a_majority_needs_it(small_di
         agreed_contents(cluster)
         cluster[1].kill()
         wait_for_equal_copies(cluster.running())
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_rollups_do_not_fill_the_disk_of_a_member_that_a_majority_needs(small_disk, role):
+    with Cluster(2, [*SETTINGS, "disk_free_limit=12 MiB", "segment_bytes=1 MiB"]) as cluster:
+        first, complete = begin(cluster, max_documents=2, time_field="ts")
+        fields = {f"f{number}": 0.5 for number in range(500)}
+        publish(cluster, [fields | {"ts": START - day * DAY} for day in range(100)])
+        until(lambda: len(agreed_contents(cluster)["readings"]) == 2)
+        small = cluster.new_node()
+        small.data = small_disk / "data"
+        small.join(first.token())
+        cluster.wait_until_replicated()
+        agreed_contents(cluster)
+        complete.kill()
+        publish(cluster, {"c": 1})
+        ready(cluster)
+        if role == "leader":
+            # The small member has the longer journal, so it is elected.
+            first.kill()
+            complete.start()
+        until(lambda: cluster.leader() is not small and "would fill its disk" in cluster.leader().log)
+        publish(cluster, {"c": 2})
+        assert len(ready(cluster).get(AT, field="f0", step="1d")) == 100
+        assert shutil.disk_usage(small_disk).free > 12 << 20 and not any(rollups(small) or [])

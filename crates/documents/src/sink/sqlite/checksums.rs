@@ -8,6 +8,8 @@
 //! _checksums.entries := (id 8 │ checksum 4)*     from first_id up to the next row's first_id
 //! ```
 
+use std::collections::HashMap;
+
 use crc_fast::crc32_iscsi;
 use menzil_model::CollectionName;
 use rusqlite::{Connection, Row, params};
@@ -30,6 +32,9 @@ const ENTRY_BYTES: usize = ID_BYTES + 4;
 
 /// The largest chunk. A larger chunk would need an overflow page in SQLite.
 const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
+
+/// The chunks that two copies compare. They have more entries than the largest batch has rows.
+const RECENT_CHUNKS_MAX: usize = 2048;
 
 /// Checks the rows of one collection within one transaction.
 pub(super) struct RowVerifier<'a> {
@@ -125,6 +130,39 @@ pub(super) fn for_each_id(
         }
     }
     Ok(())
+}
+
+/// Returns the entries of the last chunks that begin at or before an id.
+pub(super) fn recent(db: &Connection, name: &CollectionName, id: u64) -> Result<Vec<u8>, Error> {
+    let mut select = db.prepare_cached(
+        "SELECT entries FROM _checksums WHERE collection = ?1 AND first_id <= ?2 \
+         ORDER BY first_id DESC LIMIT ?3",
+    )?;
+    let chunks = select
+        .query_map(params![name.as_str(), id, RECENT_CHUNKS_MAX], |row| {
+            row.get(0)
+        })?
+        .collect::<Result<Vec<Vec<u8>>, _>>()?;
+    Ok(chunks.concat())
+}
+
+/// Returns the highest id for which two sequences of entries have different checksums.
+pub(super) fn last_difference(own: &[u8], other: &[u8]) -> Option<u64> {
+    if own == other {
+        return None;
+    }
+    let checksums: HashMap<_, _> = split_entries(own).collect();
+    split_entries(other)
+        .filter(|(id, checksum)| checksums.get(id).is_some_and(|own| own != checksum))
+        .map(|(id, _)| id)
+        .max()
+}
+
+fn split_entries(entries: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    entries.chunks(ENTRY_BYTES).filter_map(|entry| {
+        let (id, checksum) = entry.split_first_chunk()?;
+        Some((u64::from_le_bytes(*id), checksum))
+    })
 }
 
 /// Computes the entry of a row with the columns `id`, `topic`, `received_at` and `doc`.

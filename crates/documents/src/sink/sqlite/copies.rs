@@ -19,7 +19,7 @@ use menzil_model::CollectionName;
 use rusqlite::{Connection, Transaction, params};
 
 use super::transaction::OpenTransaction;
-use super::{Sqlite, export, read, write};
+use super::{Sqlite, checksums, export, read, write};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::names::SERIES_STATE;
@@ -190,6 +190,30 @@ impl Copies {
     #[doc(hidden)]
     pub fn read_row(&self, name: &CollectionName, id: u64) -> Result<Page, Error> {
         self.read_range(name, id.saturating_sub(1), Some(id))
+    }
+
+    /// The checksums of the recent rows up to an id, for [`Copies::read_differing_row`].
+    #[doc(hidden)]
+    pub fn recent_checksums(&self, name: &CollectionName, id: u64) -> Result<Vec<u8>, Error> {
+        self.sqlite()?
+            .write_to_collection(name, |db| checksums::recent(db, name, id))
+    }
+
+    /// A page with the last row whose checksum differs from that in another copy's `checksums`. The
+    /// page is empty if there is no such row.
+    #[doc(hidden)]
+    pub fn read_differing_row(
+        &self,
+        name: &CollectionName,
+        id: u64,
+        checksums: &[u8],
+    ) -> Result<Page, Error> {
+        let own = self.recent_checksums(name, id)?;
+        // No row has the id 0.
+        self.read_row(
+            name,
+            checksums::last_difference(&own, checksums).unwrap_or(0),
+        )
     }
 
     fn read_range(

@@ -12,6 +12,13 @@ use menzil_model::CollectionName;
 
 use super::{CollectionKey, Connection, Leader, SeriesReply, SeriesRequest, malformed};
 use crate::cluster::followers::TIMEOUT;
+use crate::cluster::{node_name, not_leader};
+
+/// Why a new leader has not got a member's alerts.
+enum PullError {
+    Member(Error),
+    Local(Error),
+}
 
 impl Leader {
     /// Waits until a majority has a collection's feed up to a position. Returns false at the timeout.
@@ -21,6 +28,24 @@ impl Leader {
             let sent = opened.and_then(|opened| followers.alert_positions.get(&opened.generation));
             sent.and_then(|sent| sent.get(&node)) >= Some(&position)
         })
+    }
+
+    /// Whether every majority includes this node or one of `members`, with a complete file.
+    fn overlaps_every_majority(&self, members: &[NodeId]) -> Result<bool, Error> {
+        let local_id = self.cluster()?.local_id();
+        let is_fetching = self.is_fetching();
+        let fetching = self.followers.lock().fetching_members.clone();
+        let is_unknown = |node: NodeId| {
+            if node == local_id {
+                is_fetching
+            } else {
+                !members.contains(&node) || fetching.contains(&node)
+            }
+        };
+        Ok(!self
+            .members()
+            .ok_or_else(not_leader)?
+            .has_quorum(is_unknown))
     }
 
     pub(super) fn record_sent_alerts(&self, node: NodeId, generation: Generation, position: u64) {
@@ -55,31 +80,55 @@ pub(super) fn send(
     Ok(())
 }
 
-/// Copies the alerts of the most advanced of `members`, if it is ahead of this new leader.
+/// Copies the alerts of the most advanced of `members`, if it is ahead of this new leader. A
+/// member that fails is left out if the others have every change that a majority has stored.
 pub(super) fn pull(
     leader: &Leader,
     series: Series<'_>,
     key: &CollectionKey,
     members: &[NodeId],
 ) -> Result<(), Error> {
-    let local = version_of(series.state()?.as_ref());
-    let mut versions = Vec::new();
+    let mut answered = Vec::new();
+    let mut failure = None;
     for member in members {
-        let mut connection = Connection::new(leader, *member);
-        versions.push((request_version(&mut connection, key)?, connection));
+        match pull_from(&mut Connection::new(leader, *member), series, key) {
+            Ok(()) => answered.push(*member),
+            Err(PullError::Member(error)) => failure = Some((*member, error)),
+            Err(PullError::Local(error)) => {
+                leader.hand_over_to(*member);
+                return Err(error);
+            }
+        }
     }
-    let furthest = versions.into_iter().max_by_key(|(version, _)| *version);
-    let Some((_, mut connection)) = furthest.filter(|(version, _)| version.is_ahead_of(local))
-    else {
-        return Ok(());
-    };
-    let mut next = Some(AlertPosition::start(local));
+    match failure {
+        Some((member, error)) if !leader.overlaps_every_majority(&answered)? => {
+            Err(Error::Unavailable(format!(
+                "cannot copy the alerts from node {}: {error}; repair that node, or start the \
+                 virtual host's other nodes",
+                node_name(leader.cluster()?, member)
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn pull_from(
+    connection: &mut Connection<'_>,
+    series: Series<'_>,
+    key: &CollectionKey,
+) -> Result<(), PullError> {
+    let remote = request_version(connection, key).map_err(PullError::Member)?;
+    let local = version_of(series.state().map_err(PullError::Local)?.as_ref());
+    let mut next = remote
+        .is_ahead_of(local)
+        .then(|| AlertPosition::start(local));
     while let Some(position) = next {
         let read = SeriesRequest::ReadAlerts(key.clone(), position);
-        let SeriesReply::Alerts(Some((page, following))) = connection.request_series(read)? else {
-            return Err(malformed());
+        let reply = connection.request_series(read).map_err(PullError::Member)?;
+        let SeriesReply::Alerts(Some((page, following))) = reply else {
+            return Err(PullError::Member(malformed()));
         };
-        series.write_alert_page(&page)?;
+        series.write_alert_page(&page).map_err(PullError::Local)?;
         next = following;
     }
     Ok(())
