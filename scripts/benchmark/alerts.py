@@ -81,6 +81,7 @@ def measure(binary: Path, sink: str, devices: int, rounds: int, runs: int) -> Fi
         for run in range(runs):
             for one in (plain, fleet) if run % 2 else (fleet, plain):
                 rates[one].append(one.ingest(range(first + run * length, first + (run + 1) * length, PERIOD_SECONDS)))
+                print(f"{sink}: run {run + 1}, {one.name}, {rates[one][-1]:,.0f}/s", file=sys.stderr)
         shares = [100 * own / other for own, other in zip(rates[fleet], rates[plain], strict=True)]
         delays = [delay(fleet, receiver, f"fleet/probe/{run}") for run in range(runs)]
         return {

@@ -58,6 +58,9 @@ const BACKFILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
 /// changes a series' latest reading, or its rollups for one quarter hour.
 const UPDATES_MAX: usize = 200_000;
 
+/// The updates of a typical document. A backfill reads no larger pages than it is likely to count.
+const DOCUMENT_UPDATES: usize = 10;
+
 /// The series of one collection.
 #[derive(Clone, Copy)]
 pub struct Series<'a> {
@@ -206,6 +209,7 @@ impl<'a> Series<'a> {
                 until = until.min(alerts.checked_id);
             }
             let mut aggregator = Aggregator::new(before.clone());
+            let rows_max = rows_max.min(self.updates_max.div_ceil(DOCUMENT_UPDATES) as u64);
             let mut bytes = 0;
             for _ in 0..BACKFILL_PAGES_MAX {
                 let is_full =

@@ -136,7 +136,7 @@ impl Ingest {
             && !has_room_for_rebuild(self, feeder.leader.as_deref(), &shard.name)
         {
             return Err(Error::Unavailable(
-                "the disk is nearly full, so a rebuild would pause the series and their alerts: \
+                "the disk is nearly full, so a rebuild would pause the series: \
                  add disk space, or delete readings or series first"
                     .to_owned(),
             ));

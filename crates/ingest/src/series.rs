@@ -26,6 +26,15 @@ use crate::writer::Target;
 /// How long one call counts stored documents, so that other collections are not delayed.
 const BACKFILL_TIME_MAX: Duration = Duration::from_millis(500);
 
+/// A collection with alerts counts a burst in *slices* of this many updates, and stores and evaluates
+/// new readings between them.
+const SLICE_UPDATES_MAX: usize = 10_000;
+
+/// Large transactions cost less. They are used if a burst has more messages, or if the slices have
+/// not caught up in this time.
+const SLICED_MESSAGES_MAX: u64 = 16_384;
+const SLICED_TIME_MAX: Duration = Duration::from_mins(1);
+
 /// The value of [`SeriesWriter::cutoffs`] while no rollup expires.
 const KEEP_ALL: [i64; 3] = [0; 3];
 
@@ -40,8 +49,10 @@ pub(crate) struct SeriesWriter {
     budget: DiskBudget,
     /// Whether the backfill waits for disk space.
     is_paused: bool,
-    /// Whether the backfill counts the rest of a batch that was too much for one transaction.
-    is_finishing_batch: bool,
+    /// Since when the backfill counts the rest of a batch that was too much for one transaction.
+    finishing_since: Option<Instant>,
+    /// The documents that have been stored since then, including that batch.
+    burst_documents: u64,
     /// The recent readings, once a rule that drops repeats has needed them.
     repeats: Option<Repeats>,
     alerts: AlertWriter,
@@ -120,12 +131,33 @@ impl SeriesWriter {
             .configure(target, state, &target.rules.alerts(&scopes), cursor)
     }
 
+    /// Evaluates the limits of alerts for uncounted documents, for about [`BACKFILL_TIME_MAX`] at most.
+    pub(crate) fn check_alerts(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+    ) -> Result<(), Error> {
+        let began = Instant::now();
+        while self.is_backfilling(cursor)
+            && !self.delays_batches(target, cursor)
+            && self.alerts.needs_check(cursor)
+            && began.elapsed() < BACKFILL_TIME_MAX
+        {
+            let state = target.series()?.check_alerts(cursor.last_id)?;
+            self.record_progress(target, state, &SkippedReadings::default());
+        }
+        Ok(())
+    }
+
     /// Starts and ends the silences of devices.
     pub(crate) fn review_alerts(
         &mut self,
         target: &Target<'_>,
         cursor: Cursor,
     ) -> Result<(), Error> {
+        if self.is_backfilling(cursor) && !self.delays_batches(target, cursor) {
+            self.alerts.read_arrivals(target, cursor)?;
+        }
         let is_counted = self.counted_id() >= cursor.last_id;
         self.alerts.review(target, cursor, is_counted)
     }
@@ -142,19 +174,31 @@ impl SeriesWriter {
 
     /// Whether new messages must wait in the backlog, because the series would never catch up with
     /// them otherwise.
-    pub(crate) fn delays_batches(&self, cursor: Cursor) -> bool {
-        self.is_finishing_batch && self.can_backfill(cursor)
+    pub(crate) fn delays_batches(&self, target: &Target<'_>, cursor: Cursor) -> bool {
+        self.finishing_since.is_some() && self.can_backfill(cursor) && !self.uses_slices(target)
+    }
+
+    fn uses_slices(&self, target: &Target<'_>) -> bool {
+        target.has_alerts()
+            && self.burst_documents.max(target.backlog.messages) <= SLICED_MESSAGES_MAX
+            && self
+                .finishing_since
+                .is_none_or(|since| since.elapsed() < SLICED_TIME_MAX)
     }
 
     /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most, as far as the disk has space.
     /// Returns whether it counted any.
     pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
         let began = Instant::now();
+        let is_slice = self.finishing_since.is_some() && self.uses_slices(target);
         let mut has_counted = false;
         while self.is_backfilling(cursor)
-            && (!has_counted || began.elapsed() < BACKFILL_TIME_MAX)
-            && let Some(updates_max) = self.budget.for_backfill(target)
+            && (!has_counted || (!is_slice && began.elapsed() < BACKFILL_TIME_MAX))
+            && let Some(mut updates_max) = self.budget.for_backfill(target)
         {
+            if is_slice {
+                updates_max = updates_max.min(SLICE_UPDATES_MAX);
+            }
             let series = target.series()?.with_updates_max(updates_max);
             let (state, skipped) = self
                 .budget
@@ -165,9 +209,12 @@ impl SeriesWriter {
         }
         if !self.is_backfilling(cursor) {
             self.budget = DiskBudget::default();
-            self.is_finishing_batch = false;
         }
         self.is_paused = self.is_backfilling(cursor) && !has_counted;
+        if !self.can_backfill(cursor) {
+            self.finishing_since = None;
+            self.burst_documents = 0;
+        }
         target.with_flaws(|flaws| flaws.are_series_paused = self.is_paused);
         Ok(has_counted)
     }
@@ -185,7 +232,10 @@ impl SeriesWriter {
                 .sink
                 .append(&target.backlog.collection, rows, from, to);
         };
-        let updates_max = DiskBudget::for_append(target, rows.len());
+        let mut updates_max = DiskBudget::for_append(target, rows.len());
+        if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
+            updates_max = updates_max.min(SLICE_UPDATES_MAX);
+        }
         let series = target.series()?.with_updates_max(updates_max);
         if settings.drops_repeats && self.repeats.is_none() {
             self.repeats = Some(Repeats::load(series, settings, &[])?);
@@ -195,7 +245,12 @@ impl SeriesWriter {
             None => Cow::Borrowed(rows),
         };
         let (state, skipped) = series.append(&rows, from, to)?;
-        self.is_finishing_batch = (from.last_id..to.last_id).contains(&state.counted_id);
+        if (from.last_id..to.last_id).contains(&state.counted_id) {
+            self.finishing_since = Some(Instant::now());
+        }
+        if self.finishing_since.is_some() {
+            self.burst_documents += rows.len() as u64;
+        }
         self.record_progress(target, state, &skipped);
         Ok(())
     }

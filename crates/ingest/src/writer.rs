@@ -80,6 +80,11 @@ impl Writer {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
+        let do_alerts_wait = !self.corrector.is_confirmed() && target.has_alerts();
+        target.with_flaws(|flaws| {
+            flaws.alerts_wait_since =
+                do_alerts_wait.then(|| flaws.alerts_wait_since.unwrap_or_else(Instant::now));
+        });
         if self.corrector.is_running() {
             self.corrector.advance(target)?;
             // After the last step, the collection is opened again.
@@ -124,7 +129,7 @@ impl Writer {
             BATCHES_MAX
         };
         let began = Instant::now();
-        let mut next_batch = if self.series.delays_batches(cursor) {
+        let mut next_batch = if self.series.delays_batches(target, cursor) {
             None
         } else {
             // Sequence 0 reads from the start of the backlog.
@@ -142,10 +147,11 @@ impl Writer {
             }
             cursor = batch.cursor;
             has_more = batch.has_more;
-            if self.series.delays_batches(cursor) {
+            if self.series.is_backfilling(cursor) {
                 break;
             }
         }
+        self.series.check_alerts(target, cursor)?;
         self.cursor = Some(cursor);
         let is_trim_unfinished = self.trimmed_at.is_none();
         Ok(has_more || is_trim_unfinished || self.series.can_backfill(cursor))
@@ -330,6 +336,14 @@ impl Target<'_> {
         if let Some(leader) = self.leader {
             leader.notify_changed(&self.backlog.collection);
         }
+    }
+
+    pub(crate) fn has_alerts(&self) -> bool {
+        self.rules.iter().any(|rule| {
+            rule.alerts
+                .as_ref()
+                .is_some_and(|alerts| !alerts.is_empty())
+        })
     }
 
     pub(crate) fn with_flaws(&self, change: impl FnOnce(&mut Flaws)) {

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use menzil_documents::sink::{is_disk_full_message, is_schema_not_owned};
 use menzil_ingest::{Backlog, Ingest};
@@ -19,6 +20,15 @@ use super::words::{format_count, format_number, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let mut backlogs = ingest.backlogs(host.shard);
+    let mut delayed = BTreeSet::new();
+    for (name, flaws) in ingest.flaws(host.shard) {
+        if flaws
+            .alerts_wait_since
+            .is_some_and(|since| since.elapsed() >= ALERT_DELAY_MIN)
+        {
+            delayed.insert(name);
+        }
+    }
     let mut errors = BTreeSet::new();
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
@@ -34,7 +44,12 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
         // together with an error.
         let is_behind =
             is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
-        if is_new_error || is_behind {
+        if backlog.error.is_none() && delayed.contains(&backlog.collection) {
+            report.add(
+                host.audience(),
+                correction_finding(&backlog).serious_if(is_half_full),
+            );
+        } else if is_new_error || is_behind {
             report.add(
                 host.audience(),
                 describe(&backlog, &host.shard.name).serious_if(is_half_full),
@@ -89,6 +104,22 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
 
 /// The smallest backlog that is reported while the sink has no error.
 const MESSAGES_MIN: u64 = 1000;
+
+/// The shortest delay of alerts by a correction that is reported.
+const ALERT_DELAY_MIN: Duration = Duration::from_secs(10);
+
+fn correction_finding(backlog: &Backlog) -> Finding {
+    let name = backlog.collection.as_str();
+    let text = format!(
+        "Collection {} raises no alerts on readings until a deletion or a rebuild has removed its \
+         data. It has a backlog of {}.",
+        quoted(name),
+        format_count(backlog.messages, "message")
+    );
+    let fix = "Watch the devices in another way until then. Their readings are evaluated afterwards. \
+               In a cluster, check that a majority of the nodes is running.";
+    Finding::new(Kind::CollectionBacklog, name, text, fix.to_owned())
+}
 
 fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
     let limit = backlog

@@ -142,8 +142,8 @@ fn clock_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
 fn series_paused_finding(name: &str) -> Finding {
     let text = format!(
         "Collection {} has paused its series, because their rollups would fill the disk. Its \
-         documents are still stored, but series queries, alerts on readings and the retention of \
-         documents wait.",
+         documents are still stored and checked for alerts, but series queries and the retention \
+         of documents wait.",
         quoted(name)
     );
     let fix = "Add disk space, or lower the rule's `quarter_hour_max_age_seconds`, \

@@ -22,14 +22,16 @@ mod run;
 mod silence;
 mod state;
 mod table;
+mod uncounted;
 mod uptime;
 
 pub use self::copy::{AlertPage, AlertPosition};
 pub use self::definition::{Condition, Definition};
-pub(super) use self::evaluation::Evaluator;
+pub(super) use self::evaluation::{Evaluator, Source};
 pub use self::query::{Change, Changes, Excursion, Selection};
 pub use self::silence::Coverage;
 pub use self::state::{AlertState, AlertVersion};
+pub use self::uncounted::RecentArrivals;
 pub use self::uptime::INTERRUPTION_DIVISOR;
 use super::Series;
 use super::tables::Tables;

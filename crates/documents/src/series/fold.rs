@@ -5,20 +5,21 @@
 //! the rollups. A replay counts documents that some rollups already include, for example because
 //! the rollups were copied from another node.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::alerts::Evaluator;
+use super::alerts::{Evaluator, Source};
 use super::arrivals::Arrival;
-use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
 use super::tables::{Entry, RollupRow, Tables};
+use super::{readings, repeats};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
 
-/// The number of series and summaries in memory at which they are written to the database.
-const BUFFERED_MAX: usize = 60_000;
+/// The number of series and summaries in memory at which they are written to the database. If the
+/// series of a fleet do not fit, each of their readings is written separately.
+const BUFFERED_MAX: usize = 120_000;
 
 /// The number of a topic's fields that are found by a linear search, which saves a map.
 const LISTED_FIELDS_MAX: usize = 16;
@@ -26,7 +27,7 @@ const LISTED_FIELDS_MAX: usize = 16;
 /// Readings beyond these limits belong to no series.
 const FIELDS_MAX: usize = 1000;
 const FIELD_BYTES_MAX: usize = 255;
-const TOPIC_BYTES_MAX: usize = 1024;
+pub(super) const TOPIC_BYTES_MAX: usize = 1024;
 
 /// The limits on the number and the length of the topics in [`SkippedReadings`].
 const EXAMPLES_MAX: usize = 3;
@@ -76,7 +77,7 @@ struct TopicFields {
 struct PendingSeries {
     topic: String,
     field: String,
-    /// The summaries of the series' quarter hours.
+    /// The summaries of the series' quarter hours. There are none if it has only repeats.
     summaries: Vec<Summary>,
     /// The last document that contributed a reading.
     arrival: Arrival,
@@ -184,11 +185,16 @@ impl Aggregator {
     /// Adds the readings of one document. They are first collected in `values`, because their time
     /// is known only after the whole document has been visited.
     pub(super) fn add(&mut self, row: &Row) {
+        let is_repeat = repeats::is_marked(row, &self.state);
+        if is_repeat && self.state.alerts().is_none() {
+            return;
+        }
         let time = self.collect_values(row);
-        if !self.values.is_empty() && self.first_time.is_none_or(|first| time < first) {
+        if !is_repeat && !self.values.is_empty() && self.first_time.is_none_or(|first| time < first)
+        {
             self.first_time = Some(time);
         }
-        self.summarize_values(row, time);
+        self.summarize_values(row, time, is_repeat);
     }
 
     /// Fills `values` from a document and adds the missing series. Returns the readings' time.
@@ -202,26 +208,27 @@ impl Aggregator {
         };
         let previous_series_count = series.len();
         let mut skipped = 0;
-        let time = readings::visit(row, &self.state, &mut self.path, &mut |field, value| {
-            let exceeds_limit = values.len() == FIELDS_MAX
-                || field.len() > FIELD_BYTES_MAX
-                || topic.len() > TOPIC_BYTES_MAX;
-            if exceeds_limit {
-                skipped += 1;
-            } else if let Some(position) = fields.find(field, values.len(), series) {
-                values.push((position, value));
-            } else {
-                fields.push(field, series.len());
-                values.push((series.len(), value));
-                series.push(PendingSeries {
-                    topic: topic.to_owned(),
-                    field: field.to_owned(),
-                    summaries: Vec::new(),
-                    arrival: Arrival::default(),
-                    gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
-                });
-            }
-        });
+        let time =
+            readings::visit_with_repeats(row, &self.state, &mut self.path, &mut |field, value| {
+                let exceeds_limit = values.len() == FIELDS_MAX
+                    || field.len() > FIELD_BYTES_MAX
+                    || topic.len() > TOPIC_BYTES_MAX;
+                if exceeds_limit {
+                    skipped += 1;
+                } else if let Some(position) = fields.find(field, values.len(), series) {
+                    values.push((position, value));
+                } else {
+                    fields.push(field, series.len());
+                    values.push((series.len(), value));
+                    series.push(PendingSeries {
+                        topic: topic.to_owned(),
+                        field: field.to_owned(),
+                        summaries: Vec::with_capacity(1),
+                        arrival: Arrival::default(),
+                        gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
+                    });
+                }
+            });
 
         self.buffered += series.len() - previous_series_count;
         self.skipped.add(topic, skipped);
@@ -229,7 +236,7 @@ impl Aggregator {
     }
 
     /// Moves the readings in `values` into the summaries of their series.
-    fn summarize_values(&mut self, row: &Row, time: i64) {
+    fn summarize_values(&mut self, row: &Row, time: i64, is_repeat: bool) {
         let arrival = Arrival::from_row(row);
         for (position, value) in self.values.drain(..) {
             // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
@@ -245,12 +252,13 @@ impl Aggregator {
                     id: arrival.id,
                 });
                 self.alerts.add(position, row, &pending.field, summary.last);
-                let is_new = merge_or_insert(
-                    &mut pending.summaries,
-                    &summary,
-                    Resolution::QuarterHour,
-                    self.is_replay,
-                );
+                let is_new = !is_repeat
+                    && merge_or_insert(
+                        &mut pending.summaries,
+                        &summary,
+                        Resolution::QuarterHour,
+                        self.is_replay,
+                    );
                 if is_new {
                     self.buffered += 1;
                 }
@@ -282,8 +290,14 @@ impl Aggregator {
         // Get the number that identifies each series in the database, which is `None` if
         // `series_max` prevents its creation.
         let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
-        self.alerts
-            .flush(tables, &mut self.state, &entries, &numbers)?;
+        let numbers = add_repeated_series(tables, &series, numbers)?;
+        let sources = series.iter().zip(&numbers).map(|(pending, number)| Source {
+            topic: &pending.topic,
+            field: &pending.field,
+            arrival: pending.arrival.time,
+            has_series: number.is_some(),
+        });
+        self.alerts.flush(tables, &mut self.state, sources)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
         // not look for a conflict. With SQLite, every rollup is treated as if it might exist.
@@ -346,6 +360,35 @@ impl Aggregator {
         }
         Ok(())
     }
+}
+
+/// Stores the arrivals of the series that have only repeats. Takes the numbers of the other series,
+/// and returns those of all.
+fn add_repeated_series(
+    tables: &mut Tables<'_>,
+    series: &[PendingSeries],
+    numbers: Vec<Option<i64>>,
+) -> Result<Vec<Option<i64>>, Error> {
+    let names: Vec<_> = series
+        .iter()
+        .filter(|pending| pending.summaries.is_empty())
+        .map(|pending| (pending.topic.as_str(), pending.field.as_str()))
+        .collect();
+    let mut repeated = tables.find_series(&names)?.into_iter();
+    let mut counted = numbers.into_iter();
+    let mut arrivals = BTreeMap::new();
+    let mut all = Vec::with_capacity(series.len());
+    for pending in series {
+        if pending.summaries.is_empty() {
+            let number = repeated.next().flatten();
+            arrivals.extend(number.map(|number| (number, pending.arrival)));
+            all.push(number);
+        } else {
+            all.push(counted.next().flatten());
+        }
+    }
+    tables.save_arrivals(&arrivals)?;
+    Ok(all)
 }
 
 /// Adds sorted single readings to their rollups. One PostgreSQL statement can change a row only

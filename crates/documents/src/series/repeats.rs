@@ -1,7 +1,8 @@
 //! Finds repeats, which are documents with the device, time and readings of a recent document.
 //!
-//! A repeat gets the field `_repeat` before it is stored, and then has no readings. Cluster members,
+//! A repeat gets the field `_repeat` before it is stored, and is then not counted. Cluster members,
 //! backups and queries therefore agree on it, also after the first document has been deleted.
+//! Alerts still see it, because a device whose clock has stopped may send nothing but repeats.
 
 use std::borrow::Cow;
 use std::collections::{HashSet, VecDeque};

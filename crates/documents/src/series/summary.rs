@@ -49,7 +49,7 @@ pub(super) struct Reading {
 }
 
 /// How long after its arrival a reading with a future time can remain a series' latest value.
-const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
+pub(super) const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
 
 impl Reading {
     /// Whether this reading replaces `other` as the latest value.

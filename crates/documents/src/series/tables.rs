@@ -324,6 +324,36 @@ impl<'a> Tables<'a> {
         Ok(numbers)
     }
 
+    /// Returns the number of each topic's and field's series, if it exists.
+    pub(super) fn find_series(
+        &mut self,
+        names: &[(&str, &str)],
+    ) -> Result<Vec<Option<i64>>, Error> {
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let topics: BTreeSet<_> = names.iter().map(|(topic, _)| *topic).collect();
+        let fields: BTreeSet<_> = names.iter().map(|(_, field)| *field).collect();
+        let keys: Vec<_> = topics.iter().copied().collect();
+        let select = format!(
+            "SELECT topic, field, series FROM {} WHERE topic",
+            self.series
+        );
+        let mut numbers = HashMap::new();
+        self.db.select(&select, Some(&keys), &mut |row| {
+            if let Some(field) = fields.get(row.text(1)?)
+                && let Some(topic) = topics.get(row.text(0)?)
+            {
+                numbers.insert((*topic, *field), row.integer(2)?);
+            }
+            Ok(())
+        })?;
+        Ok(names
+            .iter()
+            .map(|name| numbers.get(name).copied())
+            .collect())
+    }
+
     /// Stores the latest readings of some series, by their numbers.
     fn save_latest(&mut self, changed: HashMap<i64, &Entry<'_>>) -> Result<(), Error> {
         let mut rows = Vec::from_iter(changed);
@@ -460,12 +490,12 @@ impl<'a> Tables<'a> {
         if start > 0 && has_finished_expiry {
             // Alerts need the series of a device that still reports, whatever its clock says.
             let arrival_condition = if state.alerts().is_some() {
-                format!(" AND latest_id / 1000 < {start}")
+                format!(" AND {} / 1000 < {start}", self.arrival_id_sql()?)
             } else {
                 String::new()
             };
             let delete = format!(
-                "DELETE FROM {} WHERE latest_time < {start}{arrival_condition}{}",
+                "DELETE FROM {} AS own WHERE latest_time < {start}{arrival_condition}{}",
                 self.series,
                 id_condition("latest_id")
             );

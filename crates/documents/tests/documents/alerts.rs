@@ -29,6 +29,8 @@ struct Collection {
     sink: Arc<dyn Sink>,
     name: CollectionName,
     cursor: Cursor,
+    /// Whether the series are left behind the documents.
+    is_paused: bool,
 }
 
 impl Collection {
@@ -37,6 +39,7 @@ impl Collection {
             sink: opened(store),
             name: name("c"),
             cursor: Cursor::default(),
+            is_paused: false,
         };
         let definition = Definition {
             rule: "r".to_owned(),
@@ -89,6 +92,13 @@ impl Collection {
                 sequence: id,
                 last_id: id,
             };
+        }
+        if self.is_paused {
+            self.sink
+                .append(&self.name, &rows, from, self.cursor)
+                .unwrap();
+            self.series().check_alerts(self.cursor.last_id).unwrap();
+            return;
         }
         self.series().append(&rows, from, self.cursor).unwrap();
         self.series()
@@ -177,6 +187,7 @@ fn excursions_and_their_feed_are_exact_in_any_order_of_arrival(store: &Store) {
                 (dice.u8(0..6), START + minute * MINUTE, dice.i32(4..24))
             })
             .collect();
+        collection.is_paused = round % 30 < 10;
         collection.append(NOW, &batch);
         readings.extend(batch);
         let expected = model(&readings);
@@ -235,7 +246,7 @@ fn a_silence_needs_its_whole_length_of_coverage(store: &Store) {
         };
         collection
             .series()
-            .review_alerts(coverage, 0, coverage.to)
+            .review_alerts(coverage, None, 0, coverage.to)
             .unwrap()
             .1
     };
@@ -297,7 +308,7 @@ fn a_short_interruption_does_not_restart_a_silence(store: &Store) {
         };
         (collection
             .series()
-            .review_alerts(coverage, 0, coverage.to)
+            .review_alerts(coverage, None, 0, coverage.to)
             .unwrap()
             .1
             - NOW)
@@ -385,7 +396,7 @@ fn a_clock_behind_the_retention_raises_an_alert(store: &Store) {
         };
         collection
             .series()
-            .review_alerts(coverage, 0, coverage.to)
+            .review_alerts(coverage, None, 0, coverage.to)
             .unwrap();
     }
     assert_eq!(
@@ -410,4 +421,127 @@ fn an_end_does_not_hide_another_alert_of_its_name(store: &Store) {
     collection.series().define_alerts(&[kept], 0, NOW).unwrap();
     let feed = collection.series().alert_changes(0, 10).unwrap();
     assert!(feed.changes.last().unwrap().is_firing);
+}
+
+test_on_both_sinks!(restarts_suspend_a_short_silence);
+fn restarts_suspend_a_short_silence(store: &Store) {
+    let mut collection = Collection::new(store, Condition::SilentSeconds(30), 0);
+    collection.append(NOW, &[(1, NOW, 4)]);
+    for (from, to, silences) in [(0, 10, 0), (18, 28, 0), (36, 45, 0), (36, 46, 1)] {
+        let coverage = Coverage {
+            from: NOW + from * 1000,
+            to: NOW + to * 1000,
+        };
+        collection
+            .series()
+            .review_alerts(coverage, None, 0, coverage.to)
+            .unwrap();
+        assert_eq!(collection.outlines().len(), silences, "{to}");
+    }
+}
+
+test_on_both_sinks!(a_step_forward_is_no_part_of_an_excursion);
+fn a_step_forward_is_no_part_of_an_excursion(store: &Store) {
+    const DAY: i64 = 1440 * MINUTE;
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let old = NOW - 1000 * DAY;
+    let backlog: Vec<_> = (0..=100).map(|day| (4, old + 10 * day * DAY, 12)).collect();
+    collection.append(NOW - MINUTE, &backlog);
+    for minute in 0..8 {
+        let now = NOW + minute * MINUTE;
+        let time = |step| {
+            if minute < step {
+                old + minute * MINUTE
+            } else {
+                now
+            }
+        };
+        let value = |end| if minute < end { 12 } else { 4 };
+        collection.append(
+            now,
+            &[
+                (1, time(2), value(4)),
+                (2, time(2), value(7)),
+                (3, time(7), value(7)),
+                (4, now, value(7)),
+            ],
+        );
+    }
+    let expected = [(2, NOW, NOW), (3, old, old), (4, old, NOW)].map(|(device, start, end)| {
+        (
+            format!("t/{device}"),
+            start,
+            Some(end + 7 * MINUTE),
+            Some(12.0),
+        )
+    });
+    assert_eq!(collection.outlines(), expected);
+}
+
+/// Clocks and temperatures change at random. Some time later, exactly the warm devices are firing.
+#[test]
+fn alerts_follow_clocks_that_step_and_stop() {
+    #[derive(Clone, Debug, Default)]
+    struct Device {
+        offset: i64,
+        is_stopped: bool,
+        is_warm: bool,
+        changed: i64,
+    }
+
+    let seed = std::env::var("ALERTS_SEED").map_or(6, |seed| seed.parse().unwrap());
+    println!("ALERTS_SEED={seed}");
+    let mut dice = fastrand::Rng::with_seed(seed);
+    let directory = TempDir::new().unwrap();
+    let store = Store::sqlite(directory.path());
+    let mut collection = Collection::new(&store, Condition::Above(8.0), 120);
+    let mut histories = vec![vec![Device::default()]; 40];
+    for minute in 0..100 {
+        let now = NOW + minute * MINUTE;
+        let mut batch = Vec::new();
+        for (number, history) in (0..).zip(&mut histories) {
+            let mut device = history.last().unwrap().clone();
+            let stopped = if device.is_stopped {
+                minute - device.changed
+            } else {
+                0
+            };
+            device.offset -= stopped * MINUTE;
+            device.changed = minute;
+            let change = dice.u8(0..30);
+            match change {
+                0 => {
+                    device.offset = dice.choice([0, 60, -3, -20, -60, -1_000_000]).unwrap() * MINUTE
+                }
+                1 => device.is_stopped ^= true,
+                2 | 3 => device.is_warm ^= true,
+                _ => {}
+            }
+            batch.push((
+                number,
+                now + device.offset,
+                if device.is_warm { 12 } else { 4 },
+            ));
+            if change < 4 {
+                history.push(device);
+            }
+        }
+        collection.is_paused = (50..75).contains(&minute);
+        collection.append(now, &batch);
+        let outlines = collection.outlines();
+        for (number, history) in histories.iter().enumerate() {
+            let device = history.last().unwrap();
+            if minute - device.changed >= 8 {
+                let topic = format!("t/{number}");
+                let firing = outlines
+                    .iter()
+                    .filter(|one| one.0 == topic && one.2.is_none());
+                assert_eq!(
+                    firing.count(),
+                    usize::from(device.is_warm),
+                    "minute {minute}: {history:?}"
+                );
+            }
+        }
+    }
 }

@@ -1,14 +1,16 @@
 //! The part of a collection's writer that applies the definitions of alerts and detects silences.
 //!
 //! Invariant: a silence starts only if the broker has accepted readings for its whole length, apart
-//! from short interruptions, and the series include every reading that arrived in that time.
+//! from short interruptions, and every reading that arrived in that time has been seen.
 
 use std::time::{Duration, Instant};
 
 use menzil_core::{EntryState, QueueSlice};
 use menzil_documents::Error;
 use menzil_documents::series::State;
-use menzil_documents::series::alerts::{AlertState, Coverage, Definition, INTERRUPTION_DIVISOR};
+use menzil_documents::series::alerts::{
+    AlertState, Coverage, Definition, INTERRUPTION_DIVISOR, RecentArrivals,
+};
 use menzil_documents::sink::Cursor;
 use menzil_model::Sequence;
 
@@ -19,6 +21,15 @@ use crate::writer::Target;
 /// The time between two reviews while documents arrive or a silence is due, and otherwise.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A review stores how long the broker has run, so a short silence needs this many in its length.
+const REVIEWS_PER_SILENCE: u64 = 50;
+
+/// How long one turn reads the arrivals in uncounted documents.
+const READ_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// Those documents are read as far back as the longest silence, and this much further.
+const READ_MARGIN_MS: i64 = 3_600_000;
 
 /// The pause after a review is at least this many times as long as the review.
 const PAUSE_FACTOR: u32 = 10;
@@ -32,6 +43,8 @@ pub(crate) struct AlertWriter {
     /// The stored state, or `None` until the definitions have been applied.
     state: Option<AlertState>,
     availability: Availability,
+    /// The arrivals that the series lack, while they are behind.
+    recent: Option<RecentArrivals>,
     /// No silence can start before this time.
     silence_due: i64,
     next_review: Option<Instant>,
@@ -83,6 +96,7 @@ impl AlertWriter {
                 self.record(target, &state);
             }
             self.silence_due = 0;
+            self.recent = None;
             self.next_match = None;
             self.are_all_matched = false;
             with_status(target, |status| {
@@ -122,6 +136,37 @@ impl AlertWriter {
         target.start_replication();
     }
 
+    /// Whether limits are still to be evaluated for uncounted documents up to the cursor.
+    pub(crate) fn needs_check(&self, cursor: Cursor) -> bool {
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.needs_check(cursor.last_id))
+    }
+
+    /// Reads the arrivals in uncounted documents for a while, so that reviews need not wait for the
+    /// series.
+    pub(crate) fn read_arrivals(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+    ) -> Result<(), Error> {
+        let Some(longest) = self.silences().max() else {
+            return Ok(());
+        };
+        // An id is the arrival time in microseconds.
+        let after_id = cursor
+            .last_id
+            .saturating_sub((longest + READ_MARGIN_MS).cast_unsigned() * 1000);
+        let recent = self
+            .recent
+            .get_or_insert_with(|| RecentArrivals::new(after_id));
+        let began = Instant::now();
+        while recent.last_id() < cursor.last_id && began.elapsed() < READ_TIME_MAX {
+            recent.read_page(target.series()?, cursor.last_id)?;
+        }
+        Ok(())
+    }
+
     /// Starts and ends silences. Call it in each turn. `is_counted` says whether the series include
     /// all documents up to the cursor.
     pub(crate) fn review(
@@ -130,10 +175,7 @@ impl AlertWriter {
         cursor: Cursor,
         is_counted: bool,
     ) -> Result<(), Error> {
-        let silences = self
-            .definitions()
-            .filter_map(|alert| alert.condition.silence_ms());
-        let shortest_silence = silences.min();
+        let shortest_silence = self.silences().min();
         let mut coverage = self
             .availability
             .update(target, shortest_silence.unwrap_or(0));
@@ -141,22 +183,31 @@ impl AlertWriter {
             // This bound applies after the clock has moved back.
             self.silence_due = self.silence_due.min(coverage.to + length);
         }
-        if !is_counted || self.definitions().next().is_none() {
+        if is_counted && self.recent.take().is_some_and(|recent| recent.had_gap()) {
+            // The series can have devices that the recent documents lacked.
+            self.silence_due = 0;
+        }
+        let recent = self.recent.as_ref();
+        let knows_arrivals =
+            is_counted || recent.is_some_and(|recent| recent.last_id() >= cursor.last_id);
+        if !knows_arrivals || self.definitions().next().is_none() {
             return Ok(());
         }
         let began = Instant::now();
         let is_idle = cursor.last_id == self.reviewed_id && coverage.to < self.silence_due;
         let delay = if is_idle {
-            IDLE_REVIEW_INTERVAL
+            let length = shortest_silence.map_or(u64::MAX, i64::cast_unsigned);
+            IDLE_REVIEW_INTERVAL.min(Duration::from_millis(length / REVIEWS_PER_SILENCE))
         } else {
             Duration::ZERO
         };
         if self.next_review.is_none_or(|next| began >= next + delay) {
             coverage.to = coverage.to.min(oldest_waiting_arrival(target));
             let now = target.now_ms().cast_signed();
-            let (state, due) = target
-                .series()?
-                .review_alerts(coverage, self.silence_due, now)?;
+            let (state, due) =
+                target
+                    .series()?
+                    .review_alerts(coverage, recent, self.silence_due, now)?;
             self.record(target, &state);
             self.silence_due = due;
             self.reviewed_id = cursor.last_id;
@@ -167,7 +218,16 @@ impl AlertWriter {
                         .min(IDLE_REVIEW_INTERVAL),
             );
         }
-        self.find_unmatched(target)
+        if is_counted {
+            self.find_unmatched(target)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length of each silence in milliseconds.
+    fn silences(&self) -> impl Iterator<Item = i64> {
+        self.definitions()
+            .filter_map(|alert| alert.condition.silence_ms())
     }
 
     fn definitions(&self) -> impl Iterator<Item = &Definition> {

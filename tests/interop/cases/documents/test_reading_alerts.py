@@ -12,7 +12,7 @@ import pytest
 
 from command_line import menzil
 from management import message, path
-from mqtt_node import node  # noqa: F401
+from mqtt_node import Node, node  # noqa: F401
 from support.alert_receiver import COLLECTION, listed, receiver  # noqa: F401
 from support.collection_files import FILE, checkpoint, overwrite, positions, restore
 from support.corrections import DELETE, DELETE_SERIES, REBUILD, correct
@@ -22,6 +22,8 @@ from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.polling import until
 from support.series import AT, HOUR, MINUTE, documents, send
 from test_backup import following
+from test_full_disk import small_disk  # noqa: F401
+from test_series import findings
 
 DEAD = {"name": "dead", "silent_seconds": 3}
 
@@ -67,6 +69,42 @@ def test_each_of_eight_fridges_gets_the_right_alert_or_none(node, sink, receiver
     assert warm[2][1:3] == [left + 5 * MINUTE, left + 810 * MINUTE]
     # An overloaded machine can really silence the other fridges.
     assert all(end is None or end - begin >= 3000 for _, begin, end, _ in excursions(own.api(), "dead"))
+
+
+def report_until(own, receiver, celsius, *changes):
+    """Device `a`, whose clock has stopped, reports until the receiver has each alert and status."""
+    def are_delivered():
+        send(own, [reading("a", at(0), celsius)])
+        return all(receiver.alerts(f"{COLLECTION}:{key}", status) for key, status in changes)
+
+    until(are_delivered, pause=0.3)
+
+
+def test_repeats_from_a_stopped_clock_start_and_end_alerts(node, sink, receiver):
+    own = start(node, sink | {"alert_url": receiver.url}, drop_repeats=True,
+                alerts=[WARM | {"for_seconds": 1}, DEAD | {"silent_seconds": 1}])
+    send(own, [reading("a", at(0), 4), reading("a", at(0), 12)])
+    receiver.wait(f"{COLLECTION}:dead:cold/a")
+    report_until(own, receiver, 12, ("warm:cold/a", "firing"), ("dead:cold/a", "resolved"))
+    report_until(own, receiver, 4, ("warm:cold/a", "resolved"))
+    assert [one["count"] for one in own.api().get(AT, field="celsius", step="1d")] == [2]
+
+
+def test_alerts_start_and_end_while_the_series_are_paused(small_disk, receiver):
+    settings = ["disk_free_limit=8 MiB", "segment_bytes=1 MiB", f"alert_url={receiver.url}"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        alerts = [WARM | {"for_seconds": 1}, DEAD | {"field": "celsius", "silent_seconds": 1}]
+        own.api().put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "split": True})
+        days = [{"ts": at(-1440 * day)} | {f"f{n}": n + 0.5 for n in range(100)} for day in range(400)]
+        send(own, [("cold/large", json.dumps(days).encode())])
+        until(lambda: "series_paused" in findings(own), limit=60)
+        send(own, by_minute("van", [4], first=60) + by_minute("a", [4]))
+        receiver.wait(f"{COLLECTION}:dead:cold/a")
+        send(own, by_minute("van", [9, 9]))
+        report_until(own, receiver, 12, ("warm:cold/a", "firing"), ("dead:cold/a", "resolved"))
+        assert receiver.wait(f"{COLLECTION}:warm:cold/van", "resolved")["ended"] == at(60)
+        assert "series_paused" in findings(own)
 
 
 def test_downtime_is_no_silence_and_a_silence_survives_it(node):

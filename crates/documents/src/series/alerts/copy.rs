@@ -71,6 +71,13 @@ impl AlertPage {
             if span.peak.id > last_id {
                 run.span.peak = first;
             }
+            if run.span != span {
+                run.span.stop = None;
+            }
+            run.span.step = span.step.filter(|step| {
+                step.iter()
+                    .all(|one| one.id <= last_id && !one.supersedes(run.span.last))
+            });
             run.is_approximate |= run.span != span;
             if span.end.is_some_and(|end| end.id > last_id) {
                 run.span.end = None;

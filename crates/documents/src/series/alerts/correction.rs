@@ -3,9 +3,9 @@
 //! Every copy that deletes the documents marks their runs. The writer corrects those runs when it
 //! opens the collection again, because only then are the rollups correct.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 
-use super::neighbours::{self, Lookup};
+use super::neighbours::{self, Lookup, NO_SERIES};
 use super::run::{Run, Span};
 use super::state::AlertState;
 use crate::Error;
@@ -41,12 +41,8 @@ impl Tables<'_> {
         );
         let mut runs = self.read_runs(&condition, Some(&topics))?;
         runs.retain_mut(|run| {
-            let Span {
-                first, peak, last, ..
-            } = run.span;
-            let own = [first.id, peak.id, last.id];
-            run.deleted_ids
-                .extend(own.into_iter().filter(|id| ids.contains(id)));
+            let own = run.span.readings_out_of_range().map(|reading| reading.id);
+            run.deleted_ids.extend(own.filter(|id| ids.contains(id)));
             !run.deleted_ids.is_empty()
                 && run.condition.silence_ms().is_none()
                 && run.clock.is_none()
@@ -94,30 +90,19 @@ impl Tables<'_> {
 
     /// Returns a lookup of all readings of each run.
     fn lookups<'a>(&mut self, runs: &'a [Run]) -> Result<Vec<Lookup<'a>>, Error> {
-        let topics: BTreeSet<_> = runs.iter().map(|run| run.topic.as_str()).collect();
-        let select = format!(
-            "SELECT topic, field, series FROM {} WHERE topic",
-            self.series
-        );
-        let mut numbers = HashMap::new();
-        self.db
-            .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
-                numbers.insert(
-                    (row.text(0)?.to_owned(), row.text(1)?.to_owned()),
-                    row.integer(2)?,
-                );
-                Ok(())
-            })?;
-        let lookups = runs.iter().map(|run| {
-            let field = run.field.as_deref().unwrap_or_default();
-            // No series has the number 0.
-            let number = numbers
-                .get(&(run.topic.clone(), field.to_owned()))
-                .unwrap_or(&0);
-            let mut lookup = Lookup::new(&run.topic, field, *number);
-            lookup.want_all(run.span.first.time, run.span.last.time);
-            lookup
-        });
+        let field = |run: &'a Run| run.field.as_deref().unwrap_or_default();
+        let names: Vec<_> = runs
+            .iter()
+            .map(|run| (run.topic.as_str(), field(run)))
+            .collect();
+        let lookups = runs
+            .iter()
+            .zip(self.find_series(&names)?)
+            .map(|(run, number)| {
+                let mut lookup = Lookup::new(&run.topic, field(run), number.unwrap_or(NO_SERIES));
+                lookup.want_all(run.span.first.time, run.span.last.time);
+                lookup
+            });
         Ok(lookups.collect())
     }
 }
@@ -133,6 +118,9 @@ fn remaining_span(run: &Run, mut readings: Vec<Reading>) -> Option<Span> {
             && !run.deleted_ids.contains(&reading.id)
     });
     readings.sort_by_key(|reading| reading.order());
-    let span = Span::find_all(&readings, run.condition).pop()?;
+    let span = Span::find_all(&readings, run.condition, |reading| {
+        run.span.omits_successor_of(reading)
+    })
+    .pop()?;
     Some(Span { end, ..span })
 }

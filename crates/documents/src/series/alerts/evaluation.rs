@@ -1,6 +1,6 @@
 //! Updates the runs of a collection with new readings, in any order of device time.
 //!
-//! A stored run is represented by the four readings of its span. They are sorted together with the
+//! A stored run is represented by the readings of its span. They are sorted together with the
 //! new readings, and the runs are found again. Only two kinds of late reading need other stored
 //! readings, their *neighbours*: one that begins a run needs its successor, and one that splits a
 //! run needs the readings of that run.
@@ -9,14 +9,14 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::clock::Clock;
 use super::definition::Definition;
-use super::neighbours::{self, Lookup};
+use super::neighbours::{self, Lookup, NO_SERIES};
 use super::run::{Run, Span};
 use super::state::AlertState;
 use crate::Error;
 use crate::document::Row;
 use crate::series::state::State;
 use crate::series::summary::Reading;
-use crate::series::tables::{Entry, Tables};
+use crate::series::tables::Tables;
 
 /// The number of series whose runs one statement reads.
 const SERIES_PER_SELECT: usize = 256;
@@ -33,6 +33,16 @@ pub(in crate::series) struct Evaluator {
     readings: Vec<(usize, Reading)>,
     /// The positions of the series that have a reading beyond a limit, each with its number.
     out_of_range: BTreeSet<(usize, u64)>,
+}
+
+/// The topic and field of some new readings.
+pub(in crate::series) struct Source<'a> {
+    pub(in crate::series) topic: &'a str,
+    pub(in crate::series) field: &'a str,
+    /// When the last of them arrived.
+    pub(in crate::series) arrival: i64,
+    /// This is false if a limit is known to exclude them from the series.
+    pub(in crate::series) has_series: bool,
 }
 
 /// A series whose runs may change.
@@ -97,20 +107,29 @@ impl Evaluator {
         }
     }
 
-    /// Evaluates the collected readings. Call it after storing their series, and before adding
-    /// them to the rollups. `entries` has the series for each position, and `numbers` has
-    /// the series' numbers.
-    pub(in crate::series) fn flush(
+    /// Evaluates the collected readings. If they are being counted, call it after storing their
+    /// series, and before adding them to the rollups. `sources` has one element for each position.
+    pub(in crate::series) fn flush<'a>(
         &mut self,
         tables: &mut Tables<'_>,
         state: &mut State,
-        entries: &[Entry<'_>],
-        numbers: &[Option<i64>],
+        sources: impl ExactSizeIterator<Item = Source<'a>>,
     ) -> Result<(), Error> {
         let Some(&(_, last)) = self.readings.last() else {
             return Ok(());
         };
-        let candidates = self.take_candidates(tables, entries, numbers)?;
+        let is_counted = last.id.cast_unsigned() <= state.counted_id;
+        let mut candidates = self.take_candidates(tables, sources)?;
+        let names: Vec<_> = candidates
+            .iter()
+            .map(|own| (own.topic, own.field))
+            .collect();
+        for (candidate, number) in candidates.iter_mut().zip(tables.find_series(&names)?) {
+            candidate.number = number.unwrap_or(NO_SERIES);
+        }
+        if state.details.series_count >= state.details.series_max {
+            candidates.retain(|candidate| candidate.number != NO_SERIES);
+        }
         let mut checks = Vec::new();
         // A statement reads from the earliest time of its series, so those must be similarly late.
         let lateness = |series: &Candidate<'_>| {
@@ -134,10 +153,8 @@ impl Evaluator {
         let added_runs = alerts.added_runs;
         let mut runs = Vec::new();
         checks.retain_mut(|check| {
-            let Some(latest) = latest.get(&check.series.number) else {
-                return false;
-            };
-            runs.extend(check.update_clock(*latest, alerts));
+            let stored = latest.get(&check.series.number).copied();
+            runs.extend(check.update_clock(stored, is_counted, alerts));
             let earlier = check.take_run_before_step(alerts);
             let is_continued = earlier.as_ref().is_some_and(Run::is_firing);
             runs.extend(earlier);
@@ -160,8 +177,7 @@ impl Evaluator {
     fn take_candidates<'a>(
         &mut self,
         tables: &mut Tables<'_>,
-        entries: &[Entry<'a>],
-        numbers: &[Option<i64>],
+        sources: impl ExactSizeIterator<Item = Source<'a>>,
     ) -> Result<Vec<Candidate<'a>>, Error> {
         let readings = std::mem::take(&mut self.readings);
         let out_of_range = std::mem::take(&mut self.out_of_range);
@@ -169,16 +185,16 @@ impl Evaluator {
             .iter()
             .map(|(_, reading)| reading.capped_time())
             .min();
-        let runs_max = readings.len().min(numbers.len());
+        let runs_max = readings.len().min(sources.len());
         let topics = topics_with_runs(tables, earliest.unwrap_or(0), runs_max)?;
         if out_of_range.is_empty() && topics.as_ref().is_some_and(HashSet::is_empty) {
             return Ok(Vec::new());
         }
 
         let mut candidates = Vec::new();
-        let mut indexes = Vec::with_capacity(numbers.len());
-        for (position, (entry, number)) in entries.iter().zip(numbers).enumerate() {
-            let Entry { topic, field, .. } = *entry;
+        let mut indexes = Vec::with_capacity(sources.len());
+        for (position, source) in sources.enumerate() {
+            let Source { topic, field, .. } = source;
             let has_limit = self
                 .limits
                 .iter()
@@ -188,16 +204,13 @@ impl Evaluator {
                 .map(|(_, limit)| *limit)
                 .collect();
             let may_have_runs = || topics.as_ref().is_none_or(|topics| topics.contains(topic));
-            if let Some(number) = *number
-                && has_limit
-                && (!exceeded.is_empty() || may_have_runs())
-            {
+            if source.has_series && has_limit && (!exceeded.is_empty() || may_have_runs()) {
                 indexes.push(Some(candidates.len()));
                 candidates.push(Candidate {
                     topic,
                     field,
-                    number,
-                    arrival: entry.arrival.time,
+                    number: NO_SERIES,
+                    arrival: source.arrival,
                     exceeded,
                     readings: Vec::new(),
                 });
@@ -276,8 +289,24 @@ impl<'a> Check<'a> {
         self.definition.condition.is_out_of_range(reading.value)
     }
 
+    /// Returns the series' latest reading. The stored one lacks repeats and uncounted documents.
+    fn latest(&self, stored: Option<Reading>, is_counted: bool) -> Option<Reading> {
+        let runs = if is_counted { &[][..] } else { &self.runs };
+        runs.iter()
+            .filter(|run| run.span.first.id >= self.clock.first_id)
+            .flat_map(|run| run.span.readings())
+            .chain(self.series.readings.iter().copied())
+            .chain(stored)
+            .max_by_key(|reading| (!reading.is_ahead_of(self.series.arrival), reading.order()))
+    }
+
     /// Takes the clock's state out of the stored runs, and updates it. Returns its row.
-    fn update_clock(&mut self, latest: Reading, alerts: &mut AlertState) -> Option<Run> {
+    fn update_clock(
+        &mut self,
+        stored_latest: Option<Reading>,
+        is_counted: bool,
+        alerts: &mut AlertState,
+    ) -> Option<Run> {
         let series = self.series;
         let stored = self
             .runs
@@ -287,6 +316,7 @@ impl<'a> Check<'a> {
             .as_ref()
             .and_then(|run| run.clock)
             .unwrap_or_default();
+        let latest = self.latest(stored_latest, is_counted)?;
         let newest = *series.readings.iter().max_by_key(|reading| reading.id)?;
         let known = || self.runs.iter().flat_map(|run| run.span.readings());
         if known().any(|old| {
@@ -391,7 +421,10 @@ impl<'a> Check<'a> {
                 }),
         );
         readings.sort_by_key(|reading| reading.order());
-        Span::find_all(&readings, self.definition.condition)
+        Span::find_all(&readings, self.definition.condition, |reading| {
+            self.span_at(reading)
+                .is_some_and(|span| span.omits_successor_of(reading))
+        })
     }
 
     /// Returns the runs after the new readings, whether they have changed or not.

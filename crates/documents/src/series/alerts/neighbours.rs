@@ -1,4 +1,5 @@
 //! Reads the stored readings around late ones. The rollups say which documents contain them.
+//! Documents that are not counted yet are found by their arrival.
 //!
 //! The work of one transaction is limited. Where documents have been deleted or are beyond that
 //! limit, the last readings of the rollups are used instead.
@@ -10,10 +11,13 @@ use crate::Error;
 use crate::document::Row;
 use crate::series::readings;
 use crate::series::state::State;
-use crate::series::summary::{Reading, Resolution, Summary};
+use crate::series::summary::{CLOCK_AHEAD_MS_MAX, Reading, Resolution, Summary};
 use crate::series::tables::{
     self, LATEST_COLUMNS, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST, Tables,
 };
+
+/// Stands for the number of a series that does not exist.
+pub(super) const NO_SERIES: i64 = 0;
 
 /// A longer time is looked up in coarser rollups.
 const PERIODS_MAX: i64 = 3000;
@@ -78,14 +82,12 @@ pub(super) fn read(
         state,
         rows_left: SEARCHED_ROWS_MAX,
     };
+    search.read_uncounted(&mut lookups)?;
+    search.rows_left = SEARCHED_ROWS_MAX;
     search.read_rollups(&mut lookups)?;
 
     lookups.retain(|lookup| !lookup.rollups.is_empty());
-    let mut found = Found::new();
-    for lookup in &lookups {
-        let fields = found.entry(lookup.topic.to_owned()).or_default();
-        fields.insert(lookup.field, Vec::new());
-    }
+    let mut found = nothing_found(&lookups);
     // Recent documents are the most likely to matter, so they are read first.
     for range in id_ranges(&lookups).iter().rev() {
         search.read_documents(range, &mut found)?;
@@ -102,6 +104,15 @@ pub(super) fn read(
         }
     }
     Ok(())
+}
+
+fn nothing_found<'a>(lookups: &[&mut Lookup<'a>]) -> Found<'a> {
+    let mut found = Found::new();
+    for lookup in lookups {
+        let fields = found.entry(lookup.topic.to_owned()).or_default();
+        fields.insert(lookup.field, Vec::new());
+    }
+    found
 }
 
 impl<'a> Lookup<'a> {
@@ -128,17 +139,28 @@ impl<'a> Lookup<'a> {
         self.ranges.insert((from, to));
     }
 
+    fn earliest(&self) -> i64 {
+        let wanted = self.successors.iter().chain(&self.ranges);
+        wanted.map(|(from, _)| *from).min().unwrap_or(0)
+    }
+
+    /// Returns the lowest id that a needed reading can have, because readings that arrived earlier
+    /// are sorted before the needed time.
+    fn first_id(&self) -> i64 {
+        (self.earliest() - CLOCK_AHEAD_MS_MAX).saturating_mul(1000)
+    }
+
     /// Chooses the resolution, and returns the starts of the first and last period to search.
     fn plan(&mut self, latest: Reading, state: &State) -> (i64, i64) {
-        let wanted = || self.successors.iter().chain(&self.ranges);
-        let from = wanted().map(|(from, _)| *from).min().unwrap_or(0);
-        let to = wanted().map(|(_, to)| *to).max().unwrap_or(0);
+        let wanted = self.successors.iter().chain(&self.ranges);
+        let from = self.earliest();
+        let to = wanted.map(|(_, to)| *to).max().unwrap_or(0);
         let to = to.min(latest.time).max(from);
         let usable = Resolution::ALL.into_iter().find(|resolution| {
             resolution.select(state.details.deleted_before) <= from
                 && (to - from) / resolution.milliseconds() < PERIODS_MAX
         });
-        self.is_incomplete = usable.is_none();
+        self.is_incomplete |= usable.is_none();
         self.resolution = usable.unwrap_or(Resolution::Day);
         self.neighbours.push(latest);
         (
@@ -203,6 +225,40 @@ pub(super) fn read_latest(
 }
 
 impl Search<'_, '_> {
+    /// Searches the documents that alerts have evaluated, and that no rollup includes yet.
+    fn read_uncounted(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
+        let first_id = lookups.iter().map(|lookup| lookup.first_id()).min();
+        let range = IdRange {
+            first: first_id
+                .unwrap_or(0)
+                .max(self.state.counted_id.cast_signed() + 1),
+            last: self
+                .state
+                .alerts()
+                .map_or(0, |alerts| alerts.checked_id.cast_signed()),
+            topics: lookups.iter().map(|lookup| lookup.topic).collect(),
+        };
+        if range.first > range.last {
+            return Ok(());
+        }
+        let mut found = nothing_found(lookups);
+        let skipped_id = self.read_documents(&range, &mut found)?;
+        for lookup in lookups {
+            lookup.is_incomplete |= skipped_id >= Some(lookup.first_id());
+            let earliest = lookup.earliest();
+            let readings = found
+                .get(lookup.topic)
+                .and_then(|fields| fields.get(lookup.field));
+            lookup.neighbours.extend(
+                readings
+                    .into_iter()
+                    .flatten()
+                    .filter(|own| own.time >= earliest),
+            );
+        }
+        Ok(())
+    }
+
     /// Reads the rollups, with one statement for all series that need the same periods.
     fn read_rollups(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
         let latest = read_latest(self.tables, lookups.iter().map(|lookup| lookup.series))?;
@@ -246,10 +302,15 @@ impl Search<'_, '_> {
         Ok(())
     }
 
-    /// Reads a range of documents, or as much of its end as the limit allows.
-    fn read_documents(&mut self, range: &IdRange<'_>, found: &mut Found<'_>) -> Result<(), Error> {
+    /// Reads a range of documents, or as much of its end as the limit allows. Returns the highest id
+    /// that it may have skipped.
+    fn read_documents(
+        &mut self,
+        range: &IdRange<'_>,
+        found: &mut Found<'_>,
+    ) -> Result<Option<i64>, Error> {
         if self.rows_left <= 0 {
-            return Ok(());
+            return Ok(Some(range.last));
         }
         let IdRange { first, last, .. } = range;
         // Half of the limit is left for parsing.
@@ -261,7 +322,11 @@ impl Search<'_, '_> {
         );
         let last = last.cast_unsigned();
         let mut after = last;
+        let mut skipped_id = None;
         self.tables.db.select(&select, None, &mut |row| {
+            if row.integer(0)? == self.rows_left / 2 {
+                skipped_id = Some(row.integer(1)?);
+            }
             self.rows_left -= row.integer(0)?.max(SEARCH_ROWS_MIN);
             after = row.integer(1)?.cast_unsigned();
             Ok(())
@@ -278,7 +343,11 @@ impl Search<'_, '_> {
             }
             after = end;
         }
-        Ok(())
+        Ok(if after < last {
+            Some(range.last)
+        } else {
+            skipped_id
+        })
     }
 }
 

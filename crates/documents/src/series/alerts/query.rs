@@ -40,7 +40,7 @@ pub struct Excursion {
     /// The reading that was furthest out of range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peak: Option<f64>,
-    /// Whether the documents around a late reading were unavailable.
+    /// Whether the documents around a late reading were unavailable, or the clock was set forward.
     #[serde(skip_serializing_if = "Not::not")]
     pub approximate: bool,
     /// Whether its alert or series was changed or deleted, or late readings made it too short.
@@ -102,19 +102,20 @@ impl From<Run> for Excursion {
             Condition::Below(limit) => (None, Some(limit), None),
             Condition::SilentSeconds(seconds) => (None, None, Some(seconds)),
         };
-        let end = run.span.end.unwrap_or(run.span.last);
+        let (start, end) = run.span.times();
+        let has_step = run.span.step.is_some() || run.span.end.is_some_and(|own| own.time != end);
         Self {
             id: run.id.cast_signed(),
-            end: (!run.is_firing()).then_some(end.time),
+            end: (!run.is_firing()).then_some(end),
             alert: run.alert,
             topic: run.topic,
             field: run.field,
             above,
             below,
             silent_seconds,
-            start: run.span.first.time,
+            start,
             peak: silent_seconds.is_none().then_some(run.span.peak.value),
-            approximate: run.is_approximate,
+            approximate: run.is_approximate || has_step,
             withdrawn: run.definition == 0 || !run.is_excursion,
         }
     }

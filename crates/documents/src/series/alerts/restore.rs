@@ -21,7 +21,7 @@ impl Series<'_> {
         last_id: u64,
         now: i64,
     ) -> Result<(), Error> {
-        let state = match self.state()? {
+        let mut state = match self.state()? {
             Some(state) => state,
             None if definitions.is_empty() => return Ok(()),
             #[expect(
@@ -34,12 +34,18 @@ impl Series<'_> {
         if checked_id.max(state.counted_id) > last_id {
             return Ok(());
         }
+        while state.counted_id < last_id {
+            let before = std::mem::replace(&mut state, self.check_alerts(last_id)?);
+            if state == before {
+                break;
+            }
+        }
         let has_alerts = self.define_alerts(definitions, last_id, now)?.is_some();
         if has_alerts && state.counted_id == last_id {
             self.change_alerts(|tables, alerts, _| {
                 let revision = alerts.revision;
                 let mut runs = tables.open_runs()?;
-                end_runs(tables, alerts, &mut runs, now)?;
+                end_runs(tables, alerts, &mut runs, None, now)?;
                 tables.save_changes(runs, alerts, revision)
             })?;
         }
@@ -85,7 +91,7 @@ impl Series<'_> {
 
 fn ends_silence(row: &Row, run: &Run, state: &State) -> bool {
     let mut has_reading = false;
-    readings::visit(row, state, &mut String::new(), &mut |field, _| {
+    readings::visit_with_repeats(row, state, &mut String::new(), &mut |field, _| {
         has_reading |= run.field.as_ref().is_none_or(|own| own == field);
     });
     has_reading && row.id.cast_signed() > run.span.first.id

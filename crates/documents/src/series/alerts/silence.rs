@@ -11,6 +11,7 @@ use super::definition::Definition;
 use super::run::{Run, Span};
 use super::state::AlertState;
 use super::table::sql_list;
+use super::uncounted::RecentArrivals;
 use crate::Error;
 use crate::series::Series;
 use crate::series::arrivals::{Arrival, ID_AHEAD_MS_MAX};
@@ -24,7 +25,7 @@ const CLOCK_TOLERANCE_MS: i64 = 10 * ID_AHEAD_MS_MAX;
 /// The number of documents whose origin one statement reads.
 const DOCUMENTS_PER_SELECT: usize = 4096;
 
-/// A time in which the broker accepted readings, all of which the series now include.
+/// A time in which the broker accepted readings, all of which are now stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
     /// The start, in milliseconds since 1970.
@@ -36,11 +37,13 @@ pub struct Coverage {
 impl Series<'_> {
     /// Ends the silences of devices that have reported again, and the excursions of deleted series.
     /// If `coverage` has reached the time `due`, also starts the silences that are due by its end.
+    /// If some documents are not counted yet, `recent` must reach to the last of them.
     ///
     /// Returns the new state, and the earliest time at which another silence can be due.
     pub fn review_alerts(
         self,
         coverage: Coverage,
+        recent: Option<&RecentArrivals>,
         due: i64,
         now: i64,
     ) -> Result<(AlertState, i64), Error> {
@@ -50,10 +53,10 @@ impl Series<'_> {
             let added_runs = alerts.added_runs;
             alerts.uptime.record(coverage, &alerts.definitions);
             let mut runs = tables.open_runs()?;
-            end_runs(tables, alerts, &mut runs, coverage.to)?;
-            if coverage.to >= due {
+            end_runs(tables, alerts, &mut runs, recent, coverage.to)?;
+            if coverage.to >= due && recent.is_none_or(|recent| !recent.has_overflowed) {
                 let (started, due) =
-                    start_silences(tables, alerts, &runs, coverage, now, rows_max)?;
+                    start_silences(tables, alerts, &runs, recent, coverage, now, rows_max)?;
                 runs.extend(started);
                 next_due = due;
             }
@@ -68,6 +71,7 @@ pub(super) fn end_runs(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
     runs: &mut [Run],
+    recent: Option<&RecentArrivals>,
     now: i64,
 ) -> Result<(), Error> {
     if runs.is_empty() {
@@ -85,13 +89,21 @@ pub(super) fn end_runs(
         })?;
 
     for run in runs {
-        let fields = arrivals.get(&run.topic).into_iter().flatten();
+        let uncounted = recent.and_then(|recent| recent.topics.get(&run.topic));
+        let fields = arrivals
+            .get(&run.topic)
+            .into_iter()
+            .chain(uncounted)
+            .flatten();
         let last = fields
             .filter(|(field, _)| run.field.as_ref().is_none_or(|own| own == field))
             .map(|(_, arrival)| *arrival)
             .max();
         let Some(last) = last else {
-            run.withdraw(now, alerts);
+            // Uncounted documents may yet create the series.
+            if recent.is_none() {
+                run.withdraw(now, alerts);
+            }
             continue;
         };
         if !alerts.applies(run.definition, &run.topic) {
@@ -109,6 +121,7 @@ fn start_silences(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
     runs: &[Run],
+    recent: Option<&RecentArrivals>,
     coverage: Coverage,
     now: i64,
     rows_max: u64,
@@ -125,9 +138,8 @@ fn start_silences(
         };
         // This covers the devices that are new or silent now.
         next_due = next_due.min(coverage.to + length);
-        let earliest_due = alerts.uptime.earliest_due(number, length);
         let mut silent = Vec::new();
-        for (topic, arrivals) in last_arrivals(tables, |topic, field| {
+        for (topic, arrivals) in last_arrivals(tables, recent, |topic, field| {
             definition.selects_field(field) && definition.selects_topic(topic)
         })? {
             if known.contains(&(number, topic.as_str())) {
@@ -139,7 +151,7 @@ fn start_silences(
                 last.time = coverage.from;
             }
             let span = Span::new(to_reading(last));
-            let due = earliest_due.max(span.first.time + length);
+            let due = alerts.uptime.due(number, length, span.first.time);
             if due > coverage.to || (started.len() + silent.len()) as u64 >= rows_max {
                 next_due = next_due.min(due);
                 continue;
@@ -197,6 +209,7 @@ fn documents_of_other_rules(
 /// Returns the last arrivals of each topic's selected series.
 fn last_arrivals(
     tables: &mut Tables<'_>,
+    recent: Option<&RecentArrivals>,
     is_selected: impl Fn(&str, &str) -> bool,
 ) -> Result<HashMap<String, Vec<Arrival>>, Error> {
     let select = select_arrivals(tables)?;
@@ -211,6 +224,18 @@ fn last_arrivals(
         }
         Ok(())
     })?;
+    let Some(recent) = recent else {
+        return Ok(arrivals);
+    };
+    if tables.existing_state()?.counted_id < recent.after_id {
+        // Any of these devices may have reported in the documents in between.
+        arrivals.clear();
+    }
+    for (topic, fields) in &recent.topics {
+        for (_, arrival) in fields.iter().filter(|(field, _)| is_selected(topic, field)) {
+            arrivals.entry(topic.clone()).or_default().push(*arrival);
+        }
+    }
     Ok(arrivals)
 }
 

@@ -71,6 +71,15 @@ impl AlertState {
         self.definitions.iter().map(|(_, definition)| definition)
     }
 
+    /// Whether limits are still to be evaluated for documents up to this id, unless the series have
+    /// counted them.
+    pub fn needs_check(&self, last_id: u64) -> bool {
+        self.checked_id < last_id
+            && self
+                .definitions()
+                .any(|own| own.condition.silence_ms().is_none())
+    }
+
     /// Returns the version of this copy.
     pub fn version(&self) -> AlertVersion {
         AlertVersion {
