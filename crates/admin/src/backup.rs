@@ -191,7 +191,11 @@ fn stream_backup(
     let mut sender = node.journal.backup()?;
     let mut collections = ingest
         .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &send_bytes))
-        .transpose()?;
+        .transpose()
+        .inspect_err(|error| {
+            // The client may be gone, and the log has the reason too.
+            let _ = menzil_ingest::backup::encode_abort(error).and_then(send_bytes);
+        })?;
     let mut send_round = || -> Result<(), BackupError> {
         if let Some(collections) = &mut collections {
             collections.round(&send_bytes)?;

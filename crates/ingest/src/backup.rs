@@ -26,6 +26,7 @@ mod saved;
 mod sender;
 mod staging;
 
+pub use frame::encode_abort;
 pub use receiver::Receiver;
 pub use restore::{finish_restore, restore};
 pub use saved::Saved;

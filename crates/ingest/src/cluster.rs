@@ -36,6 +36,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::Ingest;
 use followers::{Followers, Progress};
 use hand_over::HandOver;
+pub use series::WithheldSeries;
 
 /// How long a change of indexes waits for a majority.
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);

@@ -45,6 +45,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 #[doc(hidden)]
+pub use cluster::WithheldSeries;
 pub use corrections::CorrectionStatus;
 pub use lag::Lag;
 

@@ -263,6 +263,12 @@ impl SeriesWriter {
     ) -> Result<bool, Error> {
         let series = target.series()?;
         let mut deleted = 0;
+        if self.is_paused
+            && let Some(leader) = target.leader
+        {
+            // Retention waits for the series, which another member may have space for.
+            leader.retry_hand_over(target.backlog, self.counted_id());
+        }
         let id_max = self.deletable_id_max(target);
         if retention != Retention::default() {
             deleted += self

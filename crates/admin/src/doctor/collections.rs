@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use menzil_base::host::node_name;
 use menzil_documents::sink::{is_disk_full_message, is_schema_not_owned};
 use menzil_ingest::{Backlog, Ingest};
 use menzil_model::{Name, text_of};
@@ -61,6 +62,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
 /// Examines the SQLite files of this node, whether or not it leads their virtual hosts.
 pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
     let repair = "`menzil journal repair` on its data directory";
+    let member = node_name();
     for (vhost, file) in ingest.files() {
         let name = quoted(&vhost);
         let damage = file.damage();
@@ -79,13 +81,13 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
             None if !file.is_fetching() => continue,
             Some(_) | None => (
                 format!(
-                    "This node has lost its copy of the documents of virtual host {name}, and is \
-                     fetching them from the other nodes."
+                    "Node {member} has an incomplete copy of the documents or series of virtual \
+                     host {name}, and is fetching them from the other nodes."
                 ),
                 format!(
-                    "Start all nodes, and wait. Only if queries then say that a majority has lost \
-                     its file, stop this node and run {repair}, which gives up the documents that \
-                     no node has."
+                    "Start all nodes, make sure that node {member} has disk space for the series, \
+                     and wait. Only if queries then say that a majority has lost its file, stop \
+                     that node and run {repair}, which gives up the documents that no node has."
                 ),
             ),
         };
@@ -151,7 +153,8 @@ fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
         ),
         Some(error) => (
             format!("{state}, and cannot be written: {error}."),
-            "Repair the database. The backlog is stored as soon as it accepts writes.".to_owned(),
+            "Remove that cause. The backlog is stored as soon as the database accepts writes."
+                .to_owned(),
         ),
         None => (
             format!("{state}, because its sink is slower than its publishers."),

@@ -7,9 +7,9 @@
 //! fix.
 
 use menzil_documents::series::topic_series_max;
-use menzil_ingest::Ingest;
 use menzil_ingest::flaws::{FlawCounter, Flaws, skips};
 use menzil_ingest::rules::Rules;
+use menzil_ingest::{Ingest, WithheldSeries};
 
 use super::Host;
 use super::finding::{Finding, Kind};
@@ -18,13 +18,19 @@ use super::words::{format_count, format_duration, format_number, quoted};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     for (name, flaws) in ingest.flaws(host.shard) {
+        let withheld = ingest.withheld_series(host.shard, &name);
         let name = name.as_str();
         let findings = [
             payload_finding(name, &flaws),
             skip_finding(name, &flaws),
             clock_finding(name, &flaws),
             series_limit_finding(name, &flaws),
-            flaws.are_series_paused.then(|| series_paused_finding(name)),
+            match withheld {
+                Some(withheld) if withheld.is_needed || !flaws.are_series_paused => {
+                    Some(withheld_finding(name, &withheld))
+                }
+                Some(_) | None => flaws.are_series_paused.then(|| series_paused_finding(name)),
+            },
         ];
         for finding in findings.into_iter().flatten() {
             report.add(host.audience(), finding);
@@ -151,6 +157,26 @@ fn series_paused_finding(name: &str) -> Finding {
                the waiting readings are unwanted, leave them out with the rule's `fields`, or \
                delete their documents with `menzil documents delete-readings`.";
     Finding::new(Kind::SeriesPaused, name, text, fix.to_owned()).serious_if(true)
+}
+
+fn withheld_finding(name: &str, withheld: &WithheldSeries) -> Finding {
+    let nodes = withheld.nodes.join(" and node ");
+    let effect = if withheld.is_needed {
+        "No running majority has the rollups, so corrections and the retention of documents wait, \
+         and the series can pause on all nodes."
+    } else {
+        "The rollups therefore have fewer copies than the documents."
+    };
+    let text = format!(
+        "Collection {} has paused its series on node {nodes}, because their rollups would fill the \
+         disk. {effect}",
+        quoted(name)
+    );
+    let fix = format!(
+        "Add disk space on node {nodes}, or lower the retention of the rollups. Start or replace \
+         any node that is down."
+    );
+    Finding::new(Kind::SeriesPaused, name, text, fix).serious_if(withheld.is_needed)
 }
 
 fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {

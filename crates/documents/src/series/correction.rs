@@ -69,6 +69,9 @@ pub struct Run {
     pub correction: Correction,
     /// What it has done so far.
     pub outcome: Outcome,
+    /// Whether a majority of a cluster is known to have had the result.
+    #[serde(default)]
+    pub is_confirmed: bool,
     step: Step,
     /// The times and the series numbers of the rollups to examine.
     times: Bounds,
@@ -202,6 +205,7 @@ impl Run {
         Self {
             correction,
             outcome: Outcome::default(),
+            is_confirmed: false,
             step: Step::Start,
             times: Bounds::EMPTY,
             numbers: Bounds::EMPTY,
@@ -249,6 +253,17 @@ impl Series<'_> {
                 "CREATE TABLE IF NOT EXISTS {table} (collection text PRIMARY KEY, run text NOT NULL)"
             ))?;
             save(tables, run)
+        })
+    }
+
+    /// Marks the stored correction as confirmed, if it has this identifier.
+    pub fn confirm_correction(self, id: CorrectionId) -> Result<(), Error> {
+        self.write_even_if_full(|tables, _| match load(tables)? {
+            Some(mut run) if run.correction.id == id => {
+                run.is_confirmed = true;
+                save(tables, &run)
+            }
+            Some(_) | None => Ok(()),
         })
     }
 

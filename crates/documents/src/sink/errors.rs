@@ -107,8 +107,8 @@ pub(super) fn damaged_file(description: &str) -> Error {
 
 pub(super) fn fetch_in_progress() -> Error {
     Error::Unavailable(
-        "this node has lost its SQLite file, and is fetching the documents from other nodes: try \
-         again later"
+        "this node is fetching documents or series from other nodes, which needs disk space for \
+         both: run `menzil doctor`, and try again later or use another node"
             .to_owned(),
     )
 }

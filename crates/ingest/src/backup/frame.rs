@@ -8,6 +8,8 @@
 //! "mDc1" │ body bytes 4 │ CRC-32C of the body 4 │ body
 //! body:  0 │ (id 8 │ received_at 8 │ topic │ doc)*     or JSON for all other frames
 //! ```
+//!
+//! A stream that fails can end with the body `1 │ reason`, which is never stored.
 
 use std::io::{self, ErrorKind, Read};
 
@@ -24,6 +26,9 @@ pub(super) const HEADER_BYTES: usize = 12;
 
 /// The first byte of the body of [`Frame::Rows`].
 pub(super) const ROWS_TAG: u8 = 0;
+
+/// The first byte of a body that says why the server has aborted the backup.
+const ABORT_TAG: u8 = 1;
 
 /// The size of an encoded row without its topic and document.
 pub(super) const ROW_OVERHEAD_BYTES: usize = 24;
@@ -143,15 +148,7 @@ impl Frame {
         } else {
             serde_json::to_writer(&mut body, self)?;
         }
-
-        let length = u32::try_from(body.len()).map_err(io::Error::other)?;
-        let checksum = crc_fast::crc32_iscsi(&body);
-        let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
-        frame.extend(MAGIC);
-        frame.extend(length.to_be_bytes());
-        frame.extend(checksum.to_be_bytes());
-        frame.extend(body);
-        Ok(frame)
+        with_header(body)
     }
 
     /// Calls `visit` with each frame at the start of a stream, and returns the rest of the stream.
@@ -190,10 +187,32 @@ impl Frame {
 
         let frame = match body.split_first() {
             Some((&ROWS_TAG, rows)) => decode_rows(Reader::new(rows)).map(Self::Rows),
+            Some((&ABORT_TAG, reason)) => {
+                return Err(io::Error::other(format!(
+                    "the server aborted the backup: {}",
+                    text_of(reason)
+                )));
+            }
             _ => serde_json::from_slice(&body).ok(),
         };
         frame.ok_or_else(|| damage_error("this release cannot read the collections' format"))
     }
+}
+
+/// Encodes the last frame of a failed stream. Reading it fails with the reason.
+pub fn encode_abort(reason: &io::Error) -> io::Result<Vec<u8>> {
+    with_header([&[ABORT_TAG], reason.to_string().as_bytes()].concat())
+}
+
+fn with_header(body: Vec<u8>) -> io::Result<Vec<u8>> {
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    let checksum = crc_fast::crc32_iscsi(&body);
+    let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
+    frame.extend(MAGIC);
+    frame.extend(length.to_be_bytes());
+    frame.extend(checksum.to_be_bytes());
+    frame.extend(body);
+    Ok(frame)
 }
 
 pub(super) fn damage_error(reason: &str) -> io::Error {

@@ -261,7 +261,8 @@ impl<'a> Sender<'a> {
                 Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
                 Some(_) | None => {
                     return Err(io::Error::other(format!(
-                        "this node's series of collection {name} are behind: try again, or use another node"
+                        "this node's series of collection {name} are behind, or lack disk space: \
+                         run `menzil doctor`, and try again later or use another node"
                     )));
                 }
             }

@@ -174,12 +174,17 @@ impl Leader {
         let is_complete = best_sequence >= required_sequence(backlog, settled_sequence);
 
         let members = self.members().ok_or_else(not_leader)?;
-        // The rows that a member once had are unknown if it has not answered, or if it is fetching
-        // a replacement for a lost file.
+        // The rows that a member once had are unknown if it has not answered, or is still fetching
+        // them. An emptied copy gets its cursor with the last page of rows. The fetch also covers
+        // the series, and so never ends on a member that has no space for them.
         let is_unknown = |id: NodeId| {
-            !answered.contains(&id)
-                || followers.fetching_members.contains(&id)
-                || (id == local_id && is_fetching)
+            if id == local_id {
+                return is_fetching && local.cursor.sequence == 0;
+            }
+            let has_rows = others
+                .iter()
+                .any(|(node, copy)| *node == id && copy.cursor.sequence > 0);
+            !answered.contains(&id) || (followers.fetching_members.contains(&id) && !has_rows)
         };
         // Every settled row was on a majority, so a row can be missed only if those nodes are all
         // absent or have lost their file.

@@ -48,6 +48,8 @@ pub(super) enum CorrectionRequest {
     Adopt(CollectionKey, CorrectionId, Option<Box<Run>>),
     /// Continues a copy's correction for one turn.
     Continue(CollectionKey),
+    /// Records that a majority has had the result of a correction.
+    Confirm(CollectionKey, CorrectionId),
 }
 
 /// A copy from which a new leader can continue.
@@ -73,6 +75,10 @@ pub(super) fn handle_request(
         CorrectionRequest::Adopt(key, seen, wanted) => {
             let (name, generation) = parse_key(key)?;
             adopt(copies, &name, generation, *seen, wanted.as_deref())?;
+        }
+        CorrectionRequest::Confirm(key, id) => {
+            let (name, generation) = parse_key(key)?;
+            Series::new(&copies.database(&name, generation), &name).confirm_correction(*id)?;
         }
         CorrectionRequest::Continue(key) => {
             let (name, generation) = parse_key(key)?;
@@ -193,7 +199,7 @@ impl Connection<'_> {
         .map(drop)
     }
 
-    /// Sends one correction that the member lacks. Returns false if it has all.
+    /// Sends one correction or confirmation that the member lacks. Returns false if it has all.
     pub(super) fn send_correction(&mut self, leader: &Leader) -> Result<bool, Error> {
         let followers = leader.followers.lock();
         let request = followers
@@ -202,6 +208,10 @@ impl Connection<'_> {
             .find_map(|(name, opened)| {
                 let wanted = followers.own_corrections.get(&opened.generation);
                 let remote = followers.correction(self.peer, opened.generation);
+                if id_of(remote) == id_of(wanted) && is_confirmed(wanted) && !is_confirmed(remote) {
+                    let key = collection_key(name, opened.generation);
+                    return Some(CorrectionRequest::Confirm(key, id_of(wanted)));
+                }
                 // A copy that finishes the previous correction may be able to apply this one.
                 let must_finish = is_running(remote)
                     && wanted.is_some_and(|run| run.correction.previous == id_of(remote));
@@ -248,6 +258,15 @@ impl Followers {
 
     fn correction(&self, node: NodeId, generation: Generation) -> Option<&Run> {
         self.corrections.get(&node)?.get(&generation)
+    }
+
+    /// Whether any copy records that this correction is confirmed.
+    fn has_confirmation(&self, generation: Generation, id: CorrectionId) -> bool {
+        self.corrections
+            .values()
+            .chain([&self.own_corrections])
+            .filter_map(|runs| runs.get(&generation))
+            .any(|run| run.correction.id == id && run.is_confirmed)
     }
 
     /// Returns a member's copy, if it is aligned with this node's.
@@ -318,7 +337,7 @@ impl Leader {
         self.sync()
     }
 
-    /// Returns whether a majority has the result of this node's correction, after a short wait.
+    /// Returns whether a majority has had the result of this node's correction, after a short wait.
     /// Their copies are then preferred by [`choose_correction`]. This node has counted up to
     /// `counted_id`.
     pub(crate) fn wait_until_corrected(
@@ -329,16 +348,43 @@ impl Leader {
     ) -> bool {
         let expired_id = correction.expired_counted_id().min(counted_id);
         let generation = self.generation(backlog.id);
-        !self.has_copies()
-            || self.wait_for_voters(CONFIRM_TIMEOUT, &|followers, node| {
-                followers
-                    .aligned_copy(node, generation)
-                    .is_some_and(|copy| {
-                        copy.cursor.last_id >= correction.position.last_id()
-                            && term_of(copy) >= self.leadership.term
-                            && followers.counted_id(node, generation).unwrap_or(0) >= expired_id
-                    })
-            })
+        let Some(copies) = &self.copies else {
+            return true;
+        };
+        let has_result = |followers: &Followers, node: NodeId| {
+            followers
+                .aligned_copy(node, generation)
+                .is_some_and(|copy| {
+                    copy.cursor.last_id >= correction.position.last_id()
+                        && term_of(copy) >= self.leadership.term
+                        && followers.counted_id(node, generation).unwrap_or(0) >= expired_id
+                })
+        };
+        let was_confirmed = self
+            .followers
+            .lock()
+            .has_confirmation(generation, correction.id);
+        if !was_confirmed && !self.wait_for_voters(CONFIRM_TIMEOUT, &has_result) {
+            return false;
+        }
+        self.record_confirmation(copies, backlog, correction.id);
+        true
+    }
+
+    /// Tells later leaders that a correction is confirmed, because their majority may include a
+    /// member without space for the rollups. If this fails, they confirm the correction again.
+    fn record_confirmation(&self, copies: &Copies, backlog: &BacklogView, id: CorrectionId) {
+        let name = &backlog.collection;
+        let generation = self.generation(backlog.id);
+        let _ = Series::new(&copies.database(name, generation), name).confirm_correction(id);
+        if let Some(run) = self.followers.lock().own_corrections.get_mut(&generation) {
+            run.is_confirmed = true;
+        }
+        self.notify_changed(name);
+        self.wait_for_voters(TIMEOUT, &|followers, node| {
+            followers.is_aligned(node, generation)
+                && is_confirmed(followers.correction(node, generation))
+        });
     }
 
     /// Aligns a new leader's copy with the most advanced one. Afterwards, `others` has only the
@@ -498,6 +544,10 @@ fn parse_key(
 
 fn id_of(run: Option<&Run>) -> CorrectionId {
     run.map(|run| run.correction.id).unwrap_or_default()
+}
+
+fn is_confirmed(run: Option<&Run>) -> bool {
+    run.is_some_and(|run| run.is_confirmed)
 }
 
 pub(super) fn is_running(run: Option<&Run>) -> bool {

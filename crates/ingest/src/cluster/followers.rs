@@ -39,6 +39,8 @@ pub(super) struct Followers {
     pub(super) counted_ids: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// For each member with a link: the size to which series may grow its file.
     pub(super) file_bytes_max: BTreeMap<NodeId, u64>,
+    /// The copies that get no rollups, because those do not fit on the member's disk.
+    pub(super) withheld_series: BTreeSet<(NodeId, Generation)>,
     /// For each member with a link: the last revision of each collection that it has completely.
     pub(super) sent_revisions: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
     /// The position up to which each member has been sent the feed of a collection's alerts.
@@ -213,6 +215,9 @@ impl Leader {
         if let Some(opened) = followers.open_collections.remove(name) {
             followers.own_corrections.remove(&opened.generation);
             followers.alert_positions.remove(&opened.generation);
+            followers
+                .withheld_series
+                .retain(|(_, generation)| *generation != opened.generation);
         }
         drop(followers);
         self.notify_changed(name);

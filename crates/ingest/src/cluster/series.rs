@@ -26,6 +26,7 @@ use menzil_node::driver::Node;
 use menzil_node::feature_level;
 use serde::{Deserialize, Serialize};
 
+pub use self::space::WithheldSeries;
 use super::connection::{Connection, malformed};
 use super::corrections::{self, CorrectionRequest};
 use super::followers::Followers;
@@ -363,10 +364,9 @@ impl Leader {
                 let nodes: Vec<_> = members.iter().map(|(_, node)| *node).collect();
                 alerts::pull(self, series, &key, &nodes)?;
             }
-            let is_behind = local
-                .as_ref()
-                .is_none_or(|local| local.counted_id < counted_id);
-            if is_behind && !self.may_catch_up(copies, key, source_node, is_needed)? {
+            let local_id = local.as_ref().map(|local| local.counted_id);
+            let ahead = members_ahead(members, local_id);
+            if !self.may_catch_up(copies, key, &ahead, is_needed)? {
                 return Ok(());
             }
         }
@@ -428,6 +428,19 @@ impl Leader {
         }
         Ok(())
     }
+}
+
+/// Returns the members that have counted further than `counted_id`, the most advanced first.
+fn members_ahead(mut members: Vec<(u64, NodeId)>, counted_id: Option<u64>) -> Vec<NodeId> {
+    members.sort_unstable();
+    // A member that has only the alerts has counted nothing, and is of use only if no other is.
+    let id_min = members.last().map_or(0, |(id, _)| (*id).min(1));
+    members
+        .into_iter()
+        .rev()
+        .filter(|(id, _)| Some(*id) > counted_id && *id >= id_min)
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// Counts a new leader's documents under the limits that earlier leaders applied. At the deadline,

@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import os
 import shutil
 import sqlite3
+import subprocess
 import time
 
 import pytest
@@ -11,7 +13,8 @@ import pytest
 from cluster import Cluster
 from management import message
 from support.alert_receiver import receiver  # noqa: F401
-from support.corrections import DELETE
+from support.corrections import DELETE, correct
+from support.doctor_repairs import clears
 from support.polling import until
 from support.replicated_documents import agreed_contents, ask, contents, ready, rollups, wait_for_equal_copies
 from support.series import AT, DAY, START
@@ -21,6 +24,7 @@ RULE = {"collection": "readings", "exchange": "amq.topic", "series": True, "spli
 WARM = {"name": "warm", "field": "c", "above": 8}
 FAILURE = "injected failure"
 SETTINGS = ["ingest_wait_seconds=1"]
+SMALL_DISK = [*SETTINGS, "disk_free_limit=12 MiB", "segment_bytes=1 MiB"]
 
 
 def set_rule(cluster, **fields):
@@ -194,18 +198,28 @@ def test_a_member_without_space_gets_series_only_if_a_majority_needs_it(small_di
         wait_for_equal_copies(cluster.running())
 
 
+def add_small_member(cluster, small_disk):
+    """Returns the leader, another member with the rollups, and a member without space for them."""
+    first, complete = begin(cluster, max_documents=2, time_field="ts")
+    fields = {f"f{number}": 0.5 for number in range(500)}
+    publish(cluster, [fields | {"ts": START - day * DAY} for day in range(100)])
+    until(lambda: len(agreed_contents(cluster)["readings"]) == 2)
+    small = cluster.new_node()
+    small.data = small_disk / "data"
+    small.join(first.token())
+    cluster.wait_until_replicated()
+    agreed_contents(cluster)
+    return first, complete, small
+
+
+def findings(cluster, kind):
+    return " ".join(one["text"] for one in cluster.leader().api().get("doctor")["findings"] if one["kind"] == kind)
+
+
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_rollups_do_not_fill_the_disk_of_a_member_that_a_majority_needs(small_disk, role):
-    with Cluster(2, [*SETTINGS, "disk_free_limit=12 MiB", "segment_bytes=1 MiB"]) as cluster:
-        first, complete = begin(cluster, max_documents=2, time_field="ts")
-        fields = {f"f{number}": 0.5 for number in range(500)}
-        publish(cluster, [fields | {"ts": START - day * DAY} for day in range(100)])
-        until(lambda: len(agreed_contents(cluster)["readings"]) == 2)
-        small = cluster.new_node()
-        small.data = small_disk / "data"
-        small.join(first.token())
-        cluster.wait_until_replicated()
-        agreed_contents(cluster)
+    with Cluster(2, SMALL_DISK) as cluster:
+        first, complete, small = add_small_member(cluster, small_disk)
         complete.kill()
         publish(cluster, {"c": 1})
         ready(cluster)
@@ -217,3 +231,42 @@ def test_rollups_do_not_fill_the_disk_of_a_member_that_a_majority_needs(small_di
         publish(cluster, {"c": 2})
         assert len(ready(cluster).get(AT, field="f0", step="1d")) == 100
         assert shutil.disk_usage(small_disk).free > 12 << 20 and not any(rollups(small) or [])
+
+
+@clears("series_paused")
+def test_a_corrected_collection_fails_over_with_a_member_without_space(small_disk, tmp_path):
+    with Cluster(2, SMALL_DISK) as cluster:
+        first, complete, small = add_small_member(cluster, small_disk)
+        publish(cluster, {"c": 3}, "wrong")
+        correct(ready(cluster), DELETE, {"topic": "wrong"})
+        until(lambda: small.name in findings(cluster, "collection_damage"))
+        until(lambda: small.name in findings(cluster, "series_paused"))
+        command = [os.environ["INTEROP_BINARY"], "backup", tmp_path / "backup", "--data-dir", small.data]
+        assert "disk space" in subprocess.run(command, capture_output=True, text=True).stderr
+        # The next leader inherits a message, and has no document that follows the correction.
+        for node in complete, small:
+            refuse(node, "readings")
+        publish(cluster, [{"c": 1}] * 5)
+        first.kill()
+        for node in complete, small:
+            sql(node, "drop trigger refuse")
+        assert len(ready(cluster).get(AT, field="f0", step="1d")) == 100
+        subprocess.run(["mount", "-o", "remount,size=200m", small_disk], check=True)
+        until(lambda: len(agreed_contents([complete, small])["readings"]) == 2)
+        until(lambda: not findings(cluster, "series_paused") + findings(cluster, "collection_damage"))
+        assert rollups(small) == rollups(complete)
+
+
+def test_a_hand_over_skips_a_drained_member():
+    with Cluster(3, SETTINGS) as cluster:
+        begin(cluster, alerts=[WARM])
+        drained, complete, behind = cluster
+        refuse(behind, "_alerts_readings")
+        complete.ctl("move_leader", complete.name)
+        drained.ctl("drain")
+        publish(cluster, {"c": 9})
+        ready(cluster)
+        wait_for_equal_copies([drained, complete])
+        complete.ctl("move_leader", behind.name)
+        until(lambda: "the move was requested" in behind.log)
+        assert len(ready(cluster).get(f"{AT}/excursions")["excursions"]) == 1

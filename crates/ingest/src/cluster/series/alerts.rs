@@ -90,15 +90,21 @@ pub(super) fn pull(
 ) -> Result<(), Error> {
     let mut answered = Vec::new();
     let mut failure = None;
+    let mut ahead = Vec::new();
+    let mut local_error = None;
     for member in members {
         match pull_from(&mut Connection::new(leader, *member), series, key) {
             Ok(()) => answered.push(*member),
             Err(PullError::Member(error)) => failure = Some((*member, error)),
             Err(PullError::Local(error)) => {
-                leader.hand_over_to(*member);
-                return Err(error);
+                ahead.push(*member);
+                local_error = Some(error);
             }
         }
+    }
+    if let Some(error) = local_error {
+        leader.hand_over_to(&ahead);
+        return Err(error);
     }
     match failure {
         Some((member, error)) if !leader.overlaps_every_majority(&answered)? => {

@@ -6,18 +6,58 @@
 use std::time::{Duration, Instant};
 
 use menzil_cluster::{Members, NodeId};
+use menzil_core::BacklogView;
 use menzil_documents::Error;
 use menzil_documents::series::Series;
 use menzil_documents::sink::{Copies, Generation};
 use menzil_model::CollectionName;
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::feature_level;
 
-use super::{CollectionKey, Connection, Leader, Sender, SeriesReply, SeriesRequest, malformed};
+use super::{
+    CollectionKey, Connection, Leader, Sender, SeriesReply, SeriesRequest, malformed, members_ahead,
+};
+use crate::Ingest;
 use crate::cluster::{intended_voters, node_name};
 use crate::series::budget::{USABLE_MARGIN_BYTES, local_spare_bytes};
 
 /// How long a member's report of its disk space is used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The cluster members that get no rollups of a collection, because their disks are too small.
+pub struct WithheldSeries {
+    /// The names of the members.
+    pub nodes: Vec<String>,
+    /// Whether a majority needs one of them, so that retention and corrections wait.
+    pub is_needed: bool,
+}
+
+impl Ingest {
+    /// Returns the members from which this leader withholds a collection's rollups, if any.
+    pub fn withheld_series(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+    ) -> Option<WithheldSeries> {
+        let leader = self.leader(shard).ok()??;
+        let cluster = leader.cluster().ok()?;
+        let members = leader.members()?;
+        let followers = leader.followers.lock();
+        let generation = followers.open_collections.get(name)?.generation;
+        let is_withheld = |node: NodeId| followers.withheld_series.contains(&(node, generation));
+        let nodes: Vec<_> = followers
+            .copy_states
+            .keys()
+            .filter(|node| is_withheld(**node))
+            .map(|node| node_name(cluster, *node))
+            .collect();
+        let is_needed = !members.has_quorum(|node| {
+            let is_working = followers.copy_states.get(&node).is_some_and(Result::is_ok);
+            node == cluster.local_id() || (is_working && !is_withheld(node))
+        });
+        (!nodes.is_empty()).then_some(WithheldSeries { nodes, is_needed })
+    }
+}
 
 impl Sender {
     /// Asks a member how much space it has for series, unless it has just reported that.
@@ -74,6 +114,25 @@ impl Leader {
         name: &CollectionName,
         generation: Generation,
     ) -> Result<(), Error> {
+        let has_space = self.has_member_space(member, copies, name, generation)?;
+        let withheld = &mut self.followers.lock().withheld_series;
+        if has_space {
+            withheld.remove(&(member, generation));
+            return Ok(());
+        }
+        withheld.insert((member, generation));
+        Err(Error::Unavailable(
+            "the series would fill its disk: add disk space".to_owned(),
+        ))
+    }
+
+    fn has_member_space(
+        &self,
+        member: NodeId,
+        copies: &Copies,
+        name: &CollectionName,
+        generation: Generation,
+    ) -> Result<bool, Error> {
         let bytes = copies.disk_bytes();
         let followers = self.followers.lock();
         let bytes_max = followers
@@ -88,19 +147,14 @@ impl Leader {
             .is_some_and(|opened| counted_id < opened.counted_id);
         drop(followers);
         if bytes <= bytes_max {
-            return Ok(());
+            return Ok(true);
         }
-        if !self.fits_on_working_majority(bytes) {
-            // Retention waits for this member. If it has kept up, this node's budget protects it.
-            let used_bytes =
-                Series::new(&copies.database(name, generation), name).used_file_bytes()?;
-            if !is_behind || used_bytes.cast_unsigned() <= bytes_max + USABLE_MARGIN_BYTES {
-                return Ok(());
-            }
+        if self.fits_on_working_majority(bytes) {
+            return Ok(false);
         }
-        Err(Error::Unavailable(
-            "the series would fill its disk: add disk space".to_owned(),
-        ))
+        // Retention waits for this member. If it has kept up, this node's budget protects it.
+        let used_bytes = Series::new(&copies.database(name, generation), name).used_file_bytes()?;
+        Ok(!is_behind || used_bytes.cast_unsigned() <= bytes_max + USABLE_MARGIN_BYTES)
     }
 
     fn fits_on_working_majority(&self, bytes: u64) -> bool {
@@ -120,16 +174,39 @@ impl Leader {
         members.is_some_and(has_space) && intended.is_none_or(has_space)
     }
 
-    /// Whether a new leader may catch up with the series of `source`. If they do not fit, the call
-    /// fails while the leadership moves there. If it cannot move, a node without a gap leaves the
-    /// counting to the writer's budget, and one with a gap may use half of its free space.
+    /// Repeats a failed hand-over while this leader's series are paused, and others are ahead.
+    pub(crate) fn retry_hand_over(&self, backlog: &BacklogView, counted_id: u64) {
+        if !self.is_hand_over_due() {
+            return;
+        }
+        let generation = self.generation(backlog.id);
+        let followers = self.followers.lock();
+        let members = followers
+            .counted_ids
+            .keys()
+            .filter_map(|node| Some((followers.counted_id(*node, generation)?, *node)))
+            .collect();
+        drop(followers);
+        let ahead = members_ahead(members, Some(counted_id));
+        if !ahead.is_empty() {
+            self.hand_over_to(&ahead);
+        }
+    }
+
+    /// Whether a new leader may catch up with the first of the members that are `ahead`. If the
+    /// series do not fit, the call fails while the leadership moves to one of them. If it cannot
+    /// move, a node without a gap leaves the counting to the writer's budget, and one with a gap may
+    /// use half of its free space.
     pub(super) fn may_catch_up(
         &self,
         copies: &Copies,
         key: CollectionKey,
-        source: NodeId,
+        ahead: &[NodeId],
         has_gap: bool,
     ) -> Result<bool, Error> {
+        let Some(&source) = ahead.first() else {
+            return Ok(true);
+        };
         let bytes =
             match Connection::new(self, source).request_series(SeriesRequest::UsedBytes(key)) {
                 Ok(SeriesReply::UsedBytes(bytes)) => bytes.saturating_sub(copies.disk_bytes()),
@@ -142,10 +219,14 @@ impl Leader {
             return Ok(true);
         }
         let free_bytes = self.node.journal.free_bytes().unwrap_or(u64::MAX);
-        if self.hand_over_to(source) || (has_gap && bytes > free_bytes / 2) {
+        if self.hand_over_to(ahead) || (has_gap && bytes > free_bytes / 2) {
+            let cluster = self.cluster()?;
+            let names: Vec<_> = ahead.iter().map(|id| node_name(cluster, *id)).collect();
             return Err(Error::Unavailable(format!(
-                "the series would fill the leader's disk: add disk space, or move the leader to node {}",
-                node_name(self.cluster()?, source)
+                "the series would fill the leader's disk: add disk space on node {}, or move the \
+                 leader to node {}, which must not be drained or have an alarm",
+                node_name(cluster, cluster.local_id()),
+                names.join(" or ")
             )));
         }
         Ok(has_gap)
