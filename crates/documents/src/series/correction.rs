@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::selection::{Preview, Selection};
 use super::tables::Tables;
-use super::{Progress, Resolution, Series, Settings, State};
+use super::{Progress, Resolution, Series, Settings, State, readings};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::names::CORRECTIONS;
@@ -157,7 +157,8 @@ impl Correction {
         counted_id.min(self.position.deleted_id)
     }
 
-    /// Removes the rows that the collection no longer had after this correction.
+    /// Removes the rows that the collection no longer had after this correction, and those whose
+    /// series an alert then lacked.
     pub(super) fn remove_deleted(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
         rows.retain(|row| row.id > self.position.deleted_id);
         if let Action::DeleteDocuments(selection) = &self.action {
@@ -166,6 +167,20 @@ impl Correction {
             rows.retain(|row| {
                 !(selection.first_id..=selection.last_id).contains(&row.id)
                     || !selector.has_document(row, &state, None).unwrap_or(false)
+            });
+        }
+        if let Action::DeleteSeries(selection) = &self.action
+            && selection.from.or(selection.to).is_none()
+            && let Some(state) = &self.position.series
+            && let Some(alerts) = state.alerts()
+            && (selection.field.is_none()
+                || alerts.definitions().any(|own| own.field == selection.field))
+        {
+            let selector = selection.parse()?;
+            let field = selection.field.as_deref().unwrap_or_default();
+            rows.retain(|row| {
+                row.id > state.counted_id
+                    || !selector.has_series(&readings::topic(row, state), field)
             });
         }
         Ok(())

@@ -92,6 +92,34 @@ impl ReadingRule {
         crate::document::filter_matches(&self.filter, topic)
     }
 
+    /// Describes the options that let a field have readings. Returns `None` if it has no series.
+    pub fn options_for(&self, path: &str) -> Option<Vec<String>> {
+        let is_reserved = self
+            .time_field
+            .iter()
+            .chain(&self.level_names)
+            .any(|name| name == path);
+        if is_reserved || !self.selects(path) {
+            return None;
+        }
+        let range = self.range_of(path);
+        let limits = serde_json::json!({
+            "min": range.map(|range| &range.min),
+            "max": range.map(|range| &range.max),
+        });
+        let mut options = vec![limits.to_string()];
+        for (name, option) in [
+            ("text_numbers", self.text_numbers),
+            ("booleans", self.booleans),
+            ("arrays", self.arrays),
+        ] {
+            if option == Some(true) {
+                options.push(name.to_owned());
+            }
+        }
+        Some(options)
+    }
+
     /// Whether the rule lets a field have series.
     pub(super) fn selects(&self, path: &str) -> bool {
         self.fields.is_empty() || self.range_of(path).is_some()

@@ -5,7 +5,7 @@
 //! Alerts still see it, because a device whose clock has stopped may send nothing but repeats.
 
 use std::borrow::Cow;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::num::NonZeroU64;
 
@@ -39,7 +39,8 @@ pub struct Repeats {
 
 impl Repeats {
     /// Reads the collection's recent documents, without those that the `pending` corrections of a
-    /// restore will delete.
+    /// restore will delete. Those of deleted series are left out too, or else a device that sends
+    /// only repeats would never get its series back.
     pub fn load(
         series: Series<'_>,
         settings: &Settings,
@@ -56,11 +57,15 @@ impl Repeats {
                 recent: VecDeque::new(),
                 path: String::new(),
             };
+            let stored = tables.state()?;
             let (mut after, last) = recent_ids(tables)?;
             while after < last {
                 let (mut rows, reached_id) = tables.read_documents(after, last, rows_max, None)?;
                 for correction in pending {
                     correction.remove_deleted(&mut rows)?;
+                }
+                if let Some(stored) = &stored {
+                    remove_without_series(tables, &mut rows, &state, stored)?;
                 }
                 for row in &rows {
                     repeats.add(row);
@@ -120,6 +125,43 @@ pub(super) fn is_marked(row: &Row, state: &State) -> bool {
     state.details.skips_repeats
         && row.doc.contains(KEY)
         && serde_json::from_str::<Marked>(&row.doc).is_ok_and(|marked| marked.is_repeat)
+}
+
+/// Removes the counted documents that lack a series for an alert.
+fn remove_without_series(
+    tables: &mut Tables<'_>,
+    rows: &mut Vec<Row>,
+    state: &State,
+    stored: &State,
+) -> Result<(), Error> {
+    let Some(alerts) = stored.alerts() else {
+        return Ok(());
+    };
+    let topics: BTreeSet<_> = rows.iter().map(|row| readings::topic(row, state)).collect();
+    let keys: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
+    let select = format!("SELECT topic, field FROM {} WHERE topic", tables.series);
+    let mut series: HashMap<String, HashSet<String>> = HashMap::new();
+    tables.db.select(&select, Some(&keys), &mut |row| {
+        series
+            .entry(row.text(0)?.to_owned())
+            .or_default()
+            .insert(row.text(1)?.to_owned());
+        Ok(())
+    })?;
+    drop(topics);
+    let named: HashSet<_> = alerts
+        .definitions()
+        .filter_map(|own| own.field.as_deref())
+        .collect();
+    rows.retain(|row| {
+        let fields = series.get(&*readings::topic(row, state));
+        let mut has_series = true;
+        readings::visit(row, state, &mut String::new(), &mut |field, _| {
+            has_series &= fields.is_some_and(|own| own.contains(field) || !named.contains(field));
+        });
+        has_series || row.id > stored.counted_id
+    });
+    Ok(())
 }
 
 /// Returns the id after which the recent documents begin, and the id of the last one.

@@ -1,12 +1,13 @@
 //! Alerts on readings against a model, while readings arrive in any order and alerts are copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_documents::document::{Row, Source};
 use menzil_documents::series::Series;
 use menzil_documents::series::alerts::{
-    AlertPosition, AlertState, Condition, Coverage, Definition, Excursion, Selection,
+    AlertPosition, AlertState, Condition, Coverage, Definition, Excursion, RecentArrivals,
+    Selection,
 };
 use menzil_documents::sink::{Cursor, Retention, Sink, Store};
 use menzil_model::CollectionName;
@@ -51,6 +52,8 @@ impl Collection {
             message_filter: None,
             has_routing_keys: false,
             other_exchanges: BTreeMap::new(),
+            naming: String::new(),
+            field_options: BTreeSet::new(),
         };
         collection.series().configure(&settings()).unwrap();
         collection
@@ -544,4 +547,62 @@ fn alerts_follow_clocks_that_step_and_stop() {
             }
         }
     }
+}
+
+test_on_both_sinks!(alerts_follow_arrivals_whatever_the_late_times_are);
+fn alerts_follow_arrivals_whatever_the_late_times_are(store: &Store) {
+    let mut dice = fastrand::Rng::with_seed(1);
+    let mut collection = Collection::new(store, Condition::Above(8.0), 120);
+    for minute in 0..50 {
+        let now = NOW + minute * MINUTE;
+        let is_warm = minute / 10 % 2 == 0;
+        let mut batch = Vec::new();
+        for (device, spread) in (0..).zip([1, 300, MINUTE, 1000 * MINUTE]) {
+            let time = if (10..45).contains(&minute) {
+                START - dice.i64(0..spread)
+            } else {
+                now
+            };
+            batch.push((device, time, if is_warm { 12 } else { 4 }));
+        }
+        collection.append(now, &batch);
+        if minute % 10 >= 5 {
+            let firing = collection
+                .outlines()
+                .into_iter()
+                .filter(|one| one.2.is_none());
+            assert_eq!(firing.count(), 4 * usize::from(is_warm), "minute {minute}");
+        }
+    }
+}
+
+test_on_both_sinks!(a_step_back_is_no_part_of_an_excursion);
+fn a_step_back_is_no_part_of_an_excursion(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 120);
+    collection.append(NOW - MINUTE, &[(1, NOW - MINUTE, 4)]);
+    for minute in 0..10 {
+        let now = NOW + minute * MINUTE;
+        let time = if minute < 4 { now } else { now - 60 * MINUTE };
+        collection.append(now, &[(1, time, 12), (2, time, 12)]);
+    }
+    assert_eq!(
+        collection.outlines(),
+        [1, 2].map(|device| (format!("t/{device}"), NOW, None, Some(12.0)))
+    );
+}
+
+test_on_both_sinks!(a_silence_starts_although_old_documents_are_uncounted);
+fn a_silence_starts_although_old_documents_are_uncounted(store: &Store) {
+    let mut collection = Collection::new(store, Condition::SilentSeconds(600), 0);
+    collection.append(START, &[(1, START, 4)]);
+    let recent = RecentArrivals::new(NOW.cast_unsigned() * 1000);
+    let coverage = Coverage {
+        from: NOW,
+        to: NOW + 70 * MINUTE,
+    };
+    collection
+        .series()
+        .review_alerts(coverage, Some(&recent), 0, coverage.to)
+        .unwrap();
+    assert_eq!(collection.outlines(), [("t/1".to_owned(), NOW, None, None)]);
 }

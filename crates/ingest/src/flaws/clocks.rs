@@ -1,7 +1,7 @@
 //! Finds devices whose clock is off.
 //!
 //! A time in the future shows that at once. A time in the past may belong to a backlog, so a clock
-//! counts as behind only if its distance to the arrival stays the same.
+//! counts as behind only if its times advance at most twice as fast as their arrivals.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -19,9 +19,8 @@ const MINUTE_MS: u64 = 60_000;
 /// A clock is off if it differs from the broker's by more than this.
 pub(crate) const TOLERANCE_MS: u64 = 5 * MINUTE_MS;
 
-/// How long an offset must have lasted, and by how much it may vary within that time.
-const STEADY_MS_MIN: u64 = 10_000;
-const JITTER_MS: u64 = 2000;
+/// For how long times are compared with their arrivals.
+const COMPARISON_MS_MIN: u64 = 10_000;
 
 /// The devices whose last reading was not made at about the time of its arrival.
 #[derive(Clone, Default)]
@@ -33,8 +32,10 @@ pub struct Clocks {
 struct Observation {
     /// The device's time minus the arrival time.
     offset_ms: i64,
-    /// The arrival of the first reading with this offset.
+    /// The arrival of the first reading of the comparison, and the range of the times since then.
     since_ms: u64,
+    time_min: i64,
+    time_max: i64,
     updated_at: Instant,
     is_off: bool,
 }
@@ -68,6 +69,8 @@ impl Clocks {
                 let seen = Observation {
                     offset_ms,
                     since_ms: row.received_at,
+                    time_min: time,
+                    time_max: time,
                     updated_at: now,
                     is_off: offset_ms > 0,
                 };
@@ -92,18 +95,19 @@ impl Clocks {
         let topic = reader.topic();
         if let Some(seen) = self.devices.get_mut(&*topic) {
             let elapsed_ms = new.since_ms.saturating_sub(seen.since_ms);
-            let jitter_ms = (elapsed_ms / 10).clamp(JITTER_MS, MINUTE_MS);
-            let change_ms = new.offset_ms.abs_diff(seen.offset_ms);
-            if change_ms <= jitter_ms {
-                new.offset_ms = seen.offset_ms;
-                new.since_ms = seen.since_ms;
-                new.is_off |= seen.is_off
-                    || (elapsed_ms >= STEADY_MS_MIN
-                        && (rule.clock.lateness_seconds_max.is_none() || lacks_zone()));
+            let time_min = seen.time_min.min(new.time_min);
+            let time_max = seen.time_max.max(new.time_max);
+            new.is_off |= seen.is_off && (seen.offset_ms < 0) == (new.offset_ms < 0);
+            if elapsed_ms < COMPARISON_MS_MIN {
+                new = Observation {
+                    since_ms: seen.since_ms,
+                    time_min,
+                    time_max,
+                    ..new
+                };
             } else {
-                // A clock that drifts, or one delayed message, does not end the finding.
-                new.is_off |=
-                    seen.is_off && elapsed_ms >= STEADY_MS_MIN && change_ms <= TOLERANCE_MS;
+                new.is_off |= (1..=2 * elapsed_ms).contains(&time_max.abs_diff(time_min))
+                    && (rule.clock.lateness_seconds_max.is_none() || lacks_zone());
             }
             *seen = new;
         } else if self.devices.len() < TOPICS_MAX && topic.len() <= TOPIC_BYTES_MAX {
@@ -150,6 +154,8 @@ mod tests {
     fn a_clock_that_is_behind_is_told_from_a_backlog() {
         assert!(is_off(None, &[(0, 1000), (60, 1001)]));
         assert!(is_off(None, &[(0, 1000), (60, 1001), (200, 1090)]));
+        assert!(is_off(None, &[(0, 1015), (0, 1000), (20, 1015)]));
+        assert!(is_off(None, &[(0, 1000), (60, 1061)]));
         assert!(!is_off(Some(2000), &[(0, 1000), (60, 1001)]));
         assert!(!is_off(None, &[(0, 1000), (60, 1001), (120, 0)]));
         assert!(!is_off(

@@ -11,7 +11,7 @@ use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde::{Deserialize, Serialize};
-use serde_json::Number;
+use serde_json::{Number, json};
 
 use super::{Rule, Rules, exact_filter};
 
@@ -66,6 +66,15 @@ impl Rules {
             };
             let unshared = self.scope(rule, rule.config.topic.is_some(), Routes::new());
             let scope = scopes.get(rule.config.name()).unwrap_or(&unshared);
+            // The first rule for the same messages reads them.
+            let reader = self
+                .rules
+                .iter()
+                .find(|own| {
+                    own.exchange() == rule.exchange()
+                        && own.message_filter() == rule.message_filter()
+                })
+                .unwrap_or(rule);
             for alert in alerts {
                 let conditions = [
                     alert
@@ -91,6 +100,12 @@ impl Rules {
                         message_filter: scope.message_filter.clone(),
                         has_routing_keys: rule.config.exchange.is_some(),
                         other_exchanges: scope.other_exchanges.clone(),
+                        naming: reader.naming(),
+                        field_options: alert
+                            .field
+                            .as_ref()
+                            .and_then(|field| reader.field_options(field))
+                            .unwrap_or_default(),
                     });
                 }
             }
@@ -135,6 +150,42 @@ impl Rules {
         shard
             .inspect(|shard| add_routes(shard.topology(), &own_name, others))
             .unwrap_or_default()
+    }
+}
+
+impl Rule {
+    /// Returns [`Definition::naming`]. A topic filter is left out, because it selects series exactly.
+    fn naming(&self) -> String {
+        let binding = self
+            .exchange()
+            .map(|exchange| (exchange, self.message_filter()));
+        let device = self.device_field().map(|field| {
+            let is_level = self
+                .reading_rule()
+                .level_names
+                .iter()
+                .any(|name| name == field);
+            json!([
+                field,
+                self.splitting(),
+                is_level.then_some(&self.config.topic_levels)
+            ])
+        });
+        json!([binding, device]).to_string()
+    }
+
+    fn field_options(&self, field: &str) -> Option<BTreeSet<String>> {
+        let options = self.reading_rule().options_for(field)?;
+        Some(options.into_iter().chain([self.splitting()]).collect())
+    }
+
+    fn splitting(&self) -> String {
+        json!([
+            self.config.split == Some(true),
+            self.config.split_path,
+            self.mapping.is_senml
+        ])
+        .to_string()
     }
 }
 

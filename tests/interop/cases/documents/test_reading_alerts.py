@@ -90,6 +90,52 @@ def test_repeats_from_a_stopped_clock_start_and_end_alerts(node, sink, receiver)
     assert [one["count"] for one in own.api().get(AT, field="celsius", step="1d")] == [2]
 
 
+def test_a_repeat_brings_back_a_deleted_series_and_its_alert(node, sink):
+    own = start(node, sink, drop_repeats=True, alerts=[WARM | {"for_seconds": 0}])
+    send(own, by_minute("a", [12]))
+    assert excursions(own.api())
+    correct(own.api(), DELETE_SERIES, {"topic": "cold/a"})
+    until(lambda: excursions(own.api())[0][2])
+    send(own, by_minute("a", [12]))
+    assert own.api().get(f"{AT}/excursions")["excursions"][0]["end"] is None
+
+
+@pytest.mark.parametrize("change", [
+    {"device_field": "id"}, {"senml": True, "time_field": None}, {"split_path": "r"}, {"text_numbers": False},
+    {"fields": [{"name": "celsius", "max": 10}]}, {"topic_levels": "cold/{celsius}"}, {"topic": "other"},
+    {"series": False, "alerts": []},
+], ids=lambda change: next(iter(change)))
+def test_a_rule_that_no_longer_reads_a_series_ends_its_alert(node, receiver, change):
+    own = start(node, {"alert_url": receiver.url}, text_numbers=True)
+    send(own, by_minute("a", ["12", "12"]))
+    receiver.wait(f"{COLLECTION}:warm:cold/a")
+    own.api().put("ingest-rules/%2F/readings", RULE | {"text_numbers": True} | change)
+    receiver.wait(f"{COLLECTION}:warm:cold/a", "resolved")
+
+
+def test_the_old_name_of_a_device_is_not_silent(node):
+    alerts = [DEAD | {"silent_seconds": 1}]
+    own = start(node, alerts=alerts)
+    api = own.api()
+    send(own, by_minute("a", [4]))
+    until(lambda: excursions(api, "dead"))
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "id"})
+    until(lambda: excursions(api, "dead")[0][2])
+    send(own, [("cold/a", b'{"id": 7, "celsius": 4}')])
+    until(lambda: excursions(api, "dead", topic="cold/a/7"))
+    assert len(excursions(api, "dead")) == 2
+
+
+def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):
+    alerts = [WARM | {"for_seconds": 0}]
+    own = start(node, {"alert_url": receiver.url}, time_field="misspelt", alerts=alerts)
+    send(own, by_minute("a", [12]))
+    receiver.wait(f"{COLLECTION}:warm:cold/a")
+    own.api().put("ingest-rules/%2F/readings", RULE | {"alerts": alerts})
+    correct(own.api(), REBUILD)
+    report_until(own, receiver, 4, ("warm:cold/a", "resolved"))
+
+
 def test_alerts_start_and_end_while_the_series_are_paused(small_disk, receiver):
     settings = ["disk_free_limit=8 MiB", "segment_bytes=1 MiB", f"alert_url={receiver.url}"]
     with contextlib.closing(Node(small_disk / "data", settings)) as own:

@@ -1,96 +1,92 @@
-//! Distinguishes a clock that was set back from a late backlog.
+//! Decides when a series is evaluated in the order of arrival, because its times cannot be trusted.
 //!
-//! Both give readings that precede the latest one. A backlog catches up or is mixed with current
-//! readings, whereas such a clock stays equally far behind. The readings and runs from before its
-//! step are then left out of the evaluation.
-//!
-//! The state is stored as a run that is no excursion. It ends with the latest reading before the
-//! step, so it is read whenever an earlier run can be.
+//! That begins when only late readings have arrived for some time, and ends with a reading that is
+//! later than all others. The state is stored as a run that is no excursion.
 
 use serde::{Deserialize, Serialize};
 
 use crate::series::summary::Reading;
 
-/// For how long readings must stay equally late.
-const STEADY_MS_MIN: i64 = 10_000;
-/// Their lateness may vary by this much, plus a tenth of the time between them.
-const JITTER_MS_MAX: i64 = 2000;
+/// Late readings count as a backlog for this long at most, and for this many uploads.
+const BACKLOG_MS_MAX: i64 = 300_000;
+const BACKLOG_UPLOADS_MAX: u8 = 2;
+/// Readings that arrive within this time are one upload.
+const UPLOAD_MS: i64 = 1000;
+
+/// The bounds of the wait for readings that are too slow for a backlog.
+const SLOW_WAIT_MS_MIN: i64 = 2000;
+const SLOW_WAIT_MS_MAX: i64 = 10_000;
 
 /// What is known about the clock of one series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Clock {
-    /// The first document after the last step, or 0.
+    /// The id after the last reading that was evaluated by arrival, or 0.
     pub(super) first_id: i64,
-    /// The latest reading since that step.
     pub(super) latest: Option<Reading>,
-    late: Option<LateReading>,
+    /// Whether readings are evaluated by arrival.
+    pub(super) is_wrong: bool,
+    pub(super) backlog: Option<Backlog>,
 }
 
-/// A reading that has arrived after the latest one.
+/// The readings that have arrived after the latest one.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-struct LateReading {
-    time: i64,
-    arrival: i64,
-    /// Whether an earlier one had the same time.
-    is_repeated: bool,
+pub(super) struct Backlog {
+    pub(super) first_id: i64,
+    /// The start of the run that follows the first of them, which they may extend.
+    pub(super) next_start: Option<Reading>,
+    time_min: i64,
+    time_max: i64,
+    first_upload: i64,
+    last_upload: i64,
+    uploads: u8,
 }
 
 impl Clock {
-    /// Whether the clock has been set back, or may have been.
+    /// Whether the last reading was late.
     pub(super) fn is_irregular(&self) -> bool {
-        self.first_id > 0 || self.late.is_some()
+        self.is_wrong || self.backlog.is_some()
     }
+}
 
-    /// Takes sorted new readings, the last arrival among them, and the series' latest reading.
-    pub(super) fn observe(&mut self, readings: &[Reading], arrival: i64, stored: Reading) {
-        let latest = if stored.id >= self.first_id {
-            Some(stored)
-        } else {
-            readings
-                .last()
-                .copied()
-                .into_iter()
-                .chain(self.latest)
-                .max_by_key(|reading| reading.order())
-        };
-        if std::mem::replace(&mut self.latest, latest) != latest {
-            self.late = None;
-        }
-        let newest = readings.iter().max_by_key(|reading| reading.id);
-        let Some(newest) = newest.filter(|own| latest.is_some_and(|latest| latest.id < own.id))
-        else {
-            return;
-        };
-        let new = LateReading {
-            time: newest.time,
-            arrival,
-            is_repeated: false,
-        };
-        let old = *self.late.get_or_insert(new);
-        let elapsed = arrival - old.arrival;
-        let is_steady = (new.time - old.time - elapsed).abs() <= JITTER_MS_MAX + elapsed / 10;
-        let has_stopped = readings.iter().all(|reading| reading.time == old.time);
-        if !is_steady && !has_stopped {
-            self.late = Some(new);
-        } else if elapsed >= STEADY_MS_MIN {
-            if is_steady || old.is_repeated {
-                self.restart(readings);
-            } else {
-                // A single repeat can be a redelivery.
-                self.late = Some(LateReading {
-                    is_repeated: true,
-                    ..new
-                });
-            }
+impl Backlog {
+    pub(super) fn new(first: Reading, arrival: i64, next_start: Option<Reading>) -> Self {
+        Self {
+            first_id: first.id,
+            next_start,
+            time_min: first.time,
+            time_max: first.time,
+            first_upload: arrival,
+            last_upload: arrival,
+            uploads: 1,
         }
     }
 
-    /// Records a step just before these sorted readings.
-    pub(super) fn restart(&mut self, readings: &[Reading]) {
-        *self = Self {
-            first_id: readings.iter().map(|reading| reading.id).min().unwrap_or(0),
-            latest: readings.last().copied(),
-            late: None,
-        };
+    pub(super) fn add(&mut self, time: i64, arrival: i64) {
+        self.time_min = self.time_min.min(time);
+        self.time_max = self.time_max.max(time);
+        self.first_upload = self.first_upload.min(arrival);
+        if (arrival - self.last_upload).abs() >= UPLOAD_MS {
+            self.last_upload = arrival;
+            self.uploads = self.uploads.saturating_add(1);
+        }
+    }
+
+    /// Whether the times advance too slowly for a device that is catching up.
+    pub(super) fn is_slow(&self) -> bool {
+        self.time_max - self.time_min <= 2 * (self.last_upload - self.first_upload)
+    }
+
+    /// Whether the readings have been late for too long to be a backlog.
+    pub(super) fn is_overdue(&self, for_seconds: u64) -> bool {
+        let elapsed = self.last_upload - self.first_upload;
+        let keeps_sending = self.uploads > BACKLOG_UPLOADS_MAX;
+        if !self.is_slow() {
+            return keeps_sending && elapsed >= BACKLOG_MS_MAX;
+        }
+        // Half of `for_seconds` passes before the readings can form an excursion in the past.
+        let wait = (for_seconds.cast_signed() * 500).clamp(SLOW_WAIT_MS_MIN, SLOW_WAIT_MS_MAX);
+        // A single repeat can be a redelivery.
+        elapsed >= wait && (keeps_sending || self.time_max > self.time_min)
     }
 }

@@ -28,6 +28,13 @@ pub struct Definition {
     /// The exchanges that only other rules name, each with filters for the messages that it can
     /// pass on to this rule's exchange.
     pub other_exchanges: BTreeMap<String, BTreeSet<String>>,
+    /// The rule's options that name its devices. Earlier names are forgotten if they change.
+    #[serde(default)]
+    pub naming: String,
+    /// The rule's options on which the field's readings can depend. If one is removed, the reading
+    /// that ends an excursion may never come.
+    #[serde(default)]
+    pub field_options: BTreeSet<String>,
 }
 
 /// What raises an alert.
@@ -93,6 +100,9 @@ impl Definition {
             && self.field == earlier.field
             && self.condition == earlier.condition
             && self.for_seconds == earlier.for_seconds
+            && self.naming == earlier.naming
+            && (self.condition.silence_ms().is_some()
+                || self.field_options.is_superset(&earlier.field_options))
     }
 }
 

@@ -5,6 +5,8 @@
 //! readings, their *neighbours*: one that begins a run needs its successor, and one that splits a
 //! run needs the readings of that run.
 
+mod arrival;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::clock::Clock;
@@ -118,7 +120,6 @@ impl Evaluator {
         let Some(&(_, last)) = self.readings.last() else {
             return Ok(());
         };
-        let is_counted = last.id.cast_unsigned() <= state.counted_id;
         let mut candidates = self.take_candidates(tables, sources)?;
         let names: Vec<_> = candidates
             .iter()
@@ -154,11 +155,8 @@ impl Evaluator {
         let mut runs = Vec::new();
         checks.retain_mut(|check| {
             let stored = latest.get(&check.series.number).copied();
-            runs.extend(check.update_clock(stored, is_counted, alerts));
-            let earlier = check.take_run_before_step(alerts);
-            let is_continued = earlier.as_ref().is_some_and(Run::is_firing);
-            runs.extend(earlier);
-            !is_continued
+            runs.extend(check.check_clock(stored, alerts));
+            !check.clock.is_wrong
         });
         let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
         neighbours::read(tables, state, &mut lookups)?;
@@ -287,94 +285,6 @@ impl Candidate<'_> {
 impl<'a> Check<'a> {
     fn is_out_of_range(&self, reading: Reading) -> bool {
         self.definition.condition.is_out_of_range(reading.value)
-    }
-
-    /// Returns the series' latest reading. The stored one lacks repeats and uncounted documents.
-    fn latest(&self, stored: Option<Reading>, is_counted: bool) -> Option<Reading> {
-        let runs = if is_counted { &[][..] } else { &self.runs };
-        runs.iter()
-            .filter(|run| run.span.first.id >= self.clock.first_id)
-            .flat_map(|run| run.span.readings())
-            .chain(self.series.readings.iter().copied())
-            .chain(stored)
-            .max_by_key(|reading| (!reading.is_ahead_of(self.series.arrival), reading.order()))
-    }
-
-    /// Takes the clock's state out of the stored runs, and updates it. Returns its row.
-    fn update_clock(
-        &mut self,
-        stored_latest: Option<Reading>,
-        is_counted: bool,
-        alerts: &mut AlertState,
-    ) -> Option<Run> {
-        let series = self.series;
-        let stored = self
-            .runs
-            .extract_if(.., |run| run.clock.is_some())
-            .max_by_key(|run| (run.clock.map(|clock| clock.first_id), run.revision));
-        self.clock = stored
-            .as_ref()
-            .and_then(|run| run.clock)
-            .unwrap_or_default();
-        let latest = self.latest(stored_latest, is_counted)?;
-        let newest = *series.readings.iter().max_by_key(|reading| reading.id)?;
-        let known = || self.runs.iter().flat_map(|run| run.span.readings());
-        if known().any(|old| {
-            old.id >= self.clock.first_id && newest.follows_clock_step(old, series.arrival)
-        }) {
-            self.clock.restart(&series.readings);
-        } else {
-            self.clock.observe(&series.readings, series.arrival, latest);
-        }
-
-        let old_end = stored.as_ref().and_then(|run| run.span.end);
-        let end = known()
-            .chain(old_end)
-            .chain([latest])
-            .max_by_key(|reading| reading.time);
-        if !self.clock.is_irregular() || end == Some(newest) {
-            return None;
-        }
-        let span = Span {
-            end,
-            ..Span::new(newest)
-        };
-        let mut row = stored
-            .unwrap_or_else(|| Run::new(self.number, self.definition, series.topic, span, alerts));
-        row.clock = Some(self.clock);
-        row.update(span, false, alerts);
-        Some(row)
-    }
-
-    /// Removes the runs from before the clock was set back, and returns the one that had not ended.
-    /// If it is firing, it continues until a reading is in range.
-    fn take_run_before_step(&mut self, alerts: &mut AlertState) -> Option<Run> {
-        let mut run = self
-            .runs
-            .extract_if(.., |run| run.span.first.id < self.clock.first_id)
-            .filter(|run| run.span.end.is_none())
-            .max_by_key(|run| run.id)?;
-        if !run.is_excursion {
-            run.withdraw(0, alerts);
-            return Some(run);
-        }
-        let mut span = run.span;
-        for reading in &self.series.readings {
-            let reading = Reading {
-                time: reading.time.max(span.last.time),
-                ..*reading
-            };
-            if !self.is_out_of_range(reading) {
-                span.end = Some(reading);
-                break;
-            }
-            span.last = reading;
-            if run.condition.is_beyond(reading.value, span.peak.value) {
-                span.peak = reading;
-            }
-        }
-        run.update(span, true, alerts);
-        Some(run)
     }
 
     /// Returns the stored span that contains a reading's time.

@@ -40,7 +40,7 @@ pub struct Excursion {
     /// The reading that was furthest out of range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peak: Option<f64>,
-    /// Whether the documents around a late reading were unavailable, or the clock was set forward.
+    /// Whether the documents around a late reading were unavailable, or the clock was wrong.
     #[serde(skip_serializing_if = "Not::not")]
     pub approximate: bool,
     /// Whether its alert or series was changed or deleted, or late readings made it too short.

@@ -169,20 +169,8 @@ impl Span {
             let open = spans.last_mut().filter(|span| span.end.is_none());
             match (open, condition.is_out_of_range(reading.value)) {
                 (Some(span), true) => {
-                    if reading.time != span.last.time {
-                        span.stop = None;
-                    } else if reading.id != span.last.id {
-                        span.stop.get_or_insert(span.last);
-                    }
-                    if step_ms([span.last, reading]) > span.step.map_or(0, step_ms)
-                        && !omits_successor(span.last)
-                    {
-                        span.step = Some([span.last, reading]);
-                    }
-                    span.last = reading;
-                    if condition.is_beyond(reading.value, span.peak.value) {
-                        span.peak = reading;
-                    }
+                    let last = span.last;
+                    span.extend(reading, condition, || !omits_successor(last));
                 }
                 (Some(span), false) => span.end = Some(reading),
                 (None, true) => spans.push(Self::new(reading)),
@@ -190,6 +178,27 @@ impl Span {
             }
         }
         spans
+    }
+
+    /// Appends a reading that is out of range. `is_successor` says whether it directly follows `last`.
+    pub(super) fn extend(
+        &mut self,
+        reading: Reading,
+        condition: Condition,
+        is_successor: impl Fn() -> bool,
+    ) {
+        if reading.time != self.last.time {
+            self.stop = None;
+        } else if reading.id != self.last.id {
+            self.stop.get_or_insert(self.last);
+        }
+        if step_ms([self.last, reading]) > self.step.map_or(0, step_ms) && is_successor() {
+            self.step = Some([self.last, reading]);
+        }
+        self.last = reading;
+        if condition.is_beyond(reading.value, self.peak.value) {
+            self.peak = reading;
+        }
     }
 
     pub(super) fn readings(&self) -> impl Iterator<Item = Reading> {

@@ -130,6 +130,12 @@ fn start_silences(
         .iter()
         .map(|run| (run.definition, run.topic.as_str()))
         .collect();
+    let counted_id = tables.existing_state()?.counted_id;
+    // Any device may have reported in the documents between the counted and the recent ones.
+    let unread_id = recent
+        .map(|recent| recent.after_id)
+        .filter(|id| *id > counted_id)
+        .unwrap_or(0);
     let mut started = Vec::new();
     let mut next_due = i64::MAX;
     for (number, definition) in alerts.definitions.clone() {
@@ -146,6 +152,10 @@ fn start_silences(
                 continue;
             }
             let mut last = arrivals.iter().copied().max().unwrap_or_default();
+            if alerts.renamed_ids.get(&definition.rule) >= Some(&last.id.cast_unsigned()) {
+                continue;
+            }
+            last = last.max(Arrival::from_id(unread_id.cast_signed()));
             if last.time > now + CLOCK_TOLERANCE_MS {
                 // The clock has been set back since, which takes a restart or a new leader.
                 last.time = coverage.from;
@@ -227,10 +237,6 @@ fn last_arrivals(
     let Some(recent) = recent else {
         return Ok(arrivals);
     };
-    if tables.existing_state()?.counted_id < recent.after_id {
-        // Any of these devices may have reported in the documents in between.
-        arrivals.clear();
-    }
     for (topic, fields) in &recent.topics {
         for (_, arrival) in fields.iter().filter(|(field, _)| is_selected(topic, field)) {
             arrivals.entry(topic.clone()).or_default().push(*arrival);

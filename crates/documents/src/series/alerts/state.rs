@@ -4,6 +4,7 @@
 //! received from elsewhere begins a new epoch with its first own change. So two copies with the
 //! same epoch and revision have the same runs.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,9 @@ pub struct AlertState {
     /// The `checked_id` at the last change of the definitions. A repair evaluates from here.
     #[serde(default)]
     pub(super) defined_id: u64,
+    /// The rules that have renamed their devices, each with the last document before that change.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) renamed_ids: BTreeMap<String, u64>,
     /// The highest revision. The ids of runs and the numbers of definitions are revisions too.
     pub(super) revision: u64,
     /// The position of the last change in the feed.
@@ -146,7 +150,16 @@ impl AlertState {
         self.next_revision();
         self.defined_id = self.checked_id;
         let earlier = std::mem::take(&mut self.definitions);
+        self.renamed_ids
+            .retain(|rule, _| definitions.iter().any(|own| own.rule == *rule));
         for definition in definitions {
+            if earlier
+                .iter()
+                .any(|(_, old)| old.rule == definition.rule && old.naming != definition.naming)
+            {
+                self.renamed_ids
+                    .insert(definition.rule.clone(), self.checked_id);
+            }
             let continued = earlier.iter().find(|(_, old)| definition.continues(old));
             let number = continued.map_or_else(|| self.next_revision(), |(number, _)| *number);
             self.definitions.push((number, definition.clone()));
