@@ -5,6 +5,7 @@ ALERT_DEVICES sets the number of devices.
 
 import contextlib
 import os
+import threading
 import time
 
 import pytest
@@ -105,6 +106,32 @@ def test_an_unreliable_receiver_gets_everything_across_failovers(receiver):
             wait_for_devices(receiver, "warm", status, 80)
 
 
+def test_a_late_request_of_a_former_leader_is_corrected(receiver):
+    held, released = threading.Event(), threading.Event()
+
+    def hold_first_end(request):
+        if b"cold/a" in request.body and not held.is_set():
+            held.set()
+            released.wait(120)
+        return 200
+
+    with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
+        old = cluster.leader()
+        old.api().put("ingest-rules/%2F/readings", RULE)
+        send_reading(old.api(), "a", 12)
+        key = receiver.wait(f"{COLLECTION}:warm")["key"]
+        receiver.status = hold_first_end
+        send_reading(old.api(), "a", 4)
+        until(held.is_set)
+        old.pause()
+        send_reading(cluster.leader().api(), "a", 15)
+        until(lambda: receiver.alerts(key)[-1].get("peak") == 15)
+        released.set()
+        until(lambda: receiver.alerts(key)[-1]["status"] == "resolved")
+        old.resume()
+        until(lambda: receiver.alerts(key)[-1]["status"] == "firing")
+
+
 def test_a_finding_moves_with_its_leader(receiver):
     with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
         api = cluster[0].api()
@@ -119,7 +146,8 @@ def test_a_finding_moves_with_its_leader(receiver):
         cluster[0].ctl("move_leader", cluster.followers()[0].name)
         time.sleep(35)
         assert listed(api)[start["key"]]["since"] == start["since"]
-        assert [alert["status"] for alert in receiver.alerts("vhost:/:queue")] == ["firing"] * 2
+        until(lambda: len(receiver.alerts("vhost:/:queue")) >= 4, "the new leader to repeat both starts")
+        assert [alert["status"] for alert in receiver.alerts("vhost:/:queue")] == ["firing"] * 4
         assert not receiver.alerts(COLLECTION, "resolved")
         api.put("queues/%2F/jobs/resume")
         receiver.wait(PAUSED, "resolved")

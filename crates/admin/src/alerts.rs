@@ -3,13 +3,14 @@
 //! ```text
 //! doctor ────► Tracker ─┬─► messages under $SYS/alerts
 //! collections ─► Feed ──┴─► sender ─► alert_url
-//!                             ▲  └───► Ledger
-//!                             └─ orphans ◄─┘
+//!                             ▲  └──────────► Ledger
+//!                             └─ reconciliation ◄─┘
 //! ```
 //!
 //! Invariants:
 //! - The sender reads only memory, so it needs no disk, database or quorum.
 //! - A start or an end is recorded as delivered only after the receiver has accepted it.
+//! - Once nothing changes, the receiver's last status of each unsilenced key is the listed one.
 
 pub(crate) mod access;
 pub(crate) mod alert;
@@ -22,9 +23,9 @@ mod ledger;
 mod ledger_file;
 pub(crate) mod list;
 mod messages;
-mod orphans;
 mod outbox;
 mod pace;
+mod reconciliation;
 mod refusals;
 mod sender;
 pub(crate) mod silences;
@@ -87,7 +88,7 @@ impl Alerts {
             findings::store_loop(self, node),
             ledger::store_loop(self, node),
             ledger::file_loop(self, node),
-            orphans::search_loop(self, node, ingest),
+            reconciliation::search_loop(self, node, ingest),
             node.until_stopped(Box::pin(sender::send_loop(self, node, doctor))),
         );
     }

@@ -178,9 +178,15 @@ impl Alert {
     }
 
     /// Describes an excursion that its collection no longer has.
-    pub(super) fn from_lost_excursion(key: Key, since: u64, field: Option<String>) -> Option<Self> {
+    pub(super) fn from_lost_excursion(
+        key: Key,
+        since: u64,
+        field: Option<String>,
+        long_topic: Option<String>,
+    ) -> Option<Self> {
         let [_, vhost, object_type, collection, name, topic] =
             <[String; 6]>::try_from(key.parts()).ok()?;
+        let topic = long_topic.unwrap_or(topic);
         Some(Self {
             text: format!(
                 "Alert {} of collection {} is withdrawn for {}, because its rule or collection was \
@@ -188,7 +194,7 @@ impl Alert {
                  persist.",
                 quoted(&name),
                 quoted(&collection),
-                quoted(&topic)
+                quoted(shorten(&topic, Name::BYTES_MAX))
             ),
             key,
             status: Status::Resolved,

@@ -1,6 +1,6 @@
 //! Selects the starts and ends of one request.
 //!
-//! Its *sources* are the findings, the ends of orphans, and each outbox of each feed. A batch takes
+//! Its *sources* are the findings, the corrections, and each outbox of each feed. A batch takes
 //! from them in turn, so that a storm in one does not delay the others.
 
 use std::ops::Range;
@@ -11,7 +11,8 @@ use menzil_node::driver::Node;
 use super::Alerts;
 use super::alert::Alert;
 use super::feeds::Feed;
-use super::key::Key;
+use super::findings::{has_current_catalog, is_responsible};
+use super::key::{Key, Scope};
 use super::silences::Silences;
 
 /// A source that has this many changes in a request has a storm.
@@ -34,7 +35,7 @@ struct Source {
 
 enum Origin {
     Findings(Vec<Alert>),
-    Orphans(Vec<Alert>),
+    Corrections(Vec<Alert>),
     Outbox { feed: Arc<Feed>, name: String },
 }
 
@@ -47,11 +48,12 @@ impl Batch {
         bytes_max: usize,
         turn: usize,
     ) -> Self {
-        let ends = alerts.ledger.ends(node);
-        let mut sources = sources(alerts, &Silences::read(node));
+        let silences = Silences::read(node);
+        let corrections = alerts.ledger.corrections(node, &silences);
+        let mut sources = sources(alerts, &silences);
         sources.push(Source::new(
-            ends.len(),
-            Origin::Orphans(ends.values().cloned().collect()),
+            corrections.len(),
+            Origin::Corrections(corrections.values().cloned().collect()),
         ));
         sources.retain(|source| !source.remaining.is_empty());
         let first = turn.checked_rem(sources.len()).unwrap_or(0);
@@ -60,10 +62,13 @@ impl Batch {
         let mut batch = Self::default();
         while sources.iter().any(|source| !source.remaining.is_empty()) && batch.bytes < bytes_max {
             for source in &mut sources {
-                let has_orphans = matches!(source.origin, Origin::Orphans(_));
+                let has_corrections = matches!(source.origin, Origin::Corrections(_));
                 if batch.bytes < bytes_max
-                    && let Some(alert) = source
-                        .take(|key| is_wanted(key) && (has_orphans || !ends.contains_key(key)))
+                    && let Some(alert) = source.take(|key| {
+                        is_wanted(key)
+                            && (has_corrections || !corrections.contains_key(key))
+                            && may_send(node, key)
+                    })
                 {
                     batch.bytes += serde_json::to_vec(&alert).map_or(0, |json| json.len());
                     batch.alerts.push(alert);
@@ -92,7 +97,7 @@ impl Batch {
                     }
                     alerts.store_wakeup.notify_one();
                 }
-                Origin::Orphans(_) => {}
+                Origin::Corrections(_) => {}
                 Origin::Outbox { feed, name } => {
                     if let Some(outbox) = feed.state.lock().outboxes.get_mut(name) {
                         for index in taken.iter().rev() {
@@ -102,6 +107,16 @@ impl Batch {
                 }
             }
         }
+    }
+}
+
+/// A node without a current catalog may have lost a leadership without knowing it.
+fn may_send(node: &Node, key: &Key) -> bool {
+    match key.scope() {
+        Scope::Node(_) => is_responsible(node, key),
+        // Only the last leader has the remaining changes of a deleted virtual host.
+        Scope::Vhost(name) if !node.has_vhost(name.as_bytes()) => true,
+        Scope::Vhost(_) | Scope::Cluster => is_responsible(node, key) && has_current_catalog(node),
     }
 }
 
@@ -138,7 +153,7 @@ impl Source {
         let copy = |alert: &Alert| is_wanted(&alert.key).then(|| alert.clone());
         self.remaining.find_map(|index| {
             let alert = match &self.origin {
-                Origin::Findings(list) | Origin::Orphans(list) => copy(list.get(index)?),
+                Origin::Findings(list) | Origin::Corrections(list) => copy(list.get(index)?),
                 Origin::Outbox { feed, name } => {
                     copy(&feed.state.lock().outboxes.get(name)?.queue.get(index)?.1)
                 }

@@ -42,7 +42,7 @@ fn text(alerts: &[Alert]) -> String {
     // An end replaces its own start.
     let latest: BTreeMap<_, _> = alerts
         .iter()
-        .map(|alert| ((&alert.key, alert.since), alert))
+        .map(|alert| ((&alert.key, alert.since, &alert.details.field), alert))
         .collect();
     let mut shown: Vec<_> = latest.into_values().collect();
     if let [alert] = shown.as_slice() {

@@ -6,29 +6,28 @@
 //!
 //! Invariant: a position is acknowledged only after both have all changes up to it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::Shard;
 use menzil_documents::Error;
 use menzil_ingest::Ingest;
-use menzil_ingest::alerts::{Change, FeedPosition, Selection};
-use menzil_model::{CollectionName, Name, QueueId, text_of};
+use menzil_ingest::alerts::{Change, FeedPosition};
+use menzil_model::{CollectionName, Name, QueueId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::Instant;
 
 use super::alert::{Alert, Status};
 use super::key::Key;
 use super::outbox::{Outbox, PAGE_CHANGES};
-use super::silences::{Silence, Silences};
+use super::silences::Silences;
 use super::{Alerts, messages};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval for silences, and for a node that has no feeds.
+/// The interval for a node that has no feeds.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most pages of new changes that one round reads from a collection.
 const ROUND_PAGES_MAX: usize = 20;
@@ -41,8 +40,6 @@ pub(super) struct Feed {
     pub(super) collection: CollectionName,
     /// Distinguishes the collection from a later one of its name.
     backlog: Option<QueueId>,
-    /// The key that covers the collection's alerts.
-    key: Key,
     epoch: u64,
     pub(super) state: Mutex<FeedState>,
 }
@@ -54,11 +51,9 @@ pub(super) struct FeedState {
     /// The position up to which changes were published as messages.
     published: u64,
     /// The position up to which changes were offered to the outboxes.
-    offered: u64,
+    pub(super) offered: u64,
     /// The outboxes that have changes to send or to read, by alert name.
     pub(super) outboxes: BTreeMap<String, Outbox>,
-    /// The keys and end times of the silences whose alerts were queued again.
-    reminded: BTreeSet<(Key, u64)>,
     /// The `since` of each alert whose start a silence has kept from the receiver.
     withheld: BTreeMap<Key, u64>,
 }
@@ -66,17 +61,11 @@ pub(super) struct FeedState {
 pub(super) async fn read_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &Arc<Ingest>) {
     // Each virtual host has its own reader, because its database or its replicas can be slow.
     let mut readers = BTreeMap::<Name, JoinHandle<()>>::new();
-    let mut ended: Arc<[Silence]> = Arc::default();
-    let mut silences_read_at = Instant::now();
     loop {
         let feeds = refresh(alerts, node, ingest);
-        if !node.settings.alert_url.is_empty() && silences_read_at.elapsed() >= SLOW_POLL_INTERVAL {
-            ended = Silences::read(node).ended.into();
-            silences_read_at = Instant::now();
-        }
         readers.retain(|_, reader| !reader.is_finished());
         let mut due = BTreeMap::<Name, Vec<Arc<Feed>>>::new();
-        for feed in feeds.iter().filter(|feed| feed.has_work(&ended)) {
+        for feed in feeds.iter().filter(|feed| feed.has_work()) {
             due.entry(feed.shard.name.clone())
                 .or_default()
                 .push(Arc::clone(feed));
@@ -86,7 +75,6 @@ pub(super) async fn read_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &A
                 alerts: Arc::clone(alerts),
                 node: Arc::clone(node),
                 ingest: Arc::clone(ingest),
-                ended: Arc::clone(&ended),
             };
             readers
                 .entry(vhost)
@@ -154,7 +142,6 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
 
 impl Feed {
     fn new(shard: &Arc<ShardDriver>, collection: &CollectionName, position: FeedPosition) -> Self {
-        let vhost = text_of(shard.name.as_bytes());
         Self {
             shard: Arc::clone(shard),
             collection: collection.clone(),
@@ -163,7 +150,6 @@ impl Feed {
                 .iter()
                 .find(|backlog| backlog.collection == *collection)
                 .map(|backlog| backlog.id),
-            key: Key::new(&["vhost", &vhost, "collection", collection.as_str()]),
             epoch: position.epoch,
             state: Mutex::new(FeedState {
                 published: position.acknowledged,
@@ -200,34 +186,13 @@ impl Feed {
             .all(|backlog| Some(backlog.id) != self.backlog)
     }
 
-    fn has_work(&self, ended: &[Silence]) -> bool {
-        let needs_reminder = !self.unhandled(ended).is_empty();
+    fn has_work(&self) -> bool {
         let state = self.state.lock();
         state.published < state.last
             || state.offered < state.last
-            || needs_reminder
             || state.outboxes.values().any(|outbox| {
                 outbox.next_deferred().is_some() || outbox.next_unread(state.offered).is_some()
             })
-    }
-
-    /// Returns the keys of the ended silences whose alerts have not been queued again.
-    fn unhandled<'a>(&self, ended: &'a [Silence]) -> BTreeSet<&'a str> {
-        let state = self.state.lock();
-        self.relevant(ended)
-            .filter(|silence| {
-                !state
-                    .reminded
-                    .contains(&(silence.key.clone(), silence.until))
-            })
-            .map(|silence| silence.key.as_str())
-            .collect()
-    }
-
-    fn relevant<'a>(&self, silences: &'a [Silence]) -> impl Iterator<Item = &'a Silence> {
-        silences
-            .iter()
-            .filter(|silence| silence.key.covers(&self.key) || self.key.covers(&silence.key))
     }
 
     fn alert(&self, change: Change) -> Alert {
@@ -317,7 +282,6 @@ struct Reader {
     alerts: Arc<Alerts>,
     node: Arc<Node>,
     ingest: Arc<Ingest>,
-    ended: Arc<[Silence]>,
 }
 
 impl Reader {
@@ -327,7 +291,6 @@ impl Reader {
             let _ = self.offer_new(feed);
             let names: Vec<_> = feed.state.lock().outboxes.keys().cloned().collect();
             let _ = names.iter().try_for_each(|name| self.refill(feed, name));
-            let _ = self.queue_reminders(feed);
             let _ = self.publish(feed);
         }
     }
@@ -386,41 +349,6 @@ impl Reader {
             self.alerts.sender_wakeup.notify_one();
         }
         Ok(())
-    }
-
-    /// Queues the alerts that are still firing at the end of their silence.
-    fn queue_reminders(&self, feed: &Feed) -> Result<(), Error> {
-        let keys = feed.unhandled(&self.ended);
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let mut reminders = self.read_firing(feed)?;
-        reminders.retain(|alert| alert.key.prefixes().any(|prefix| keys.contains(prefix)));
-        let mut state = feed.state.lock();
-        let waiting: BTreeSet<_> = state.waiting().map(|alert| &alert.key).collect();
-        reminders.retain(|alert| !waiting.contains(&alert.key));
-        let position = state.offered + 1;
-        for alert in reminders {
-            state.outbox_of(&alert).queue.push_back((position, alert));
-        }
-        state.reminded = feed
-            .relevant(&self.ended)
-            .map(|silence| (silence.key.clone(), silence.until))
-            .collect();
-        self.alerts.sender_wakeup.notify_one();
-        Ok(())
-    }
-
-    fn read_firing(&self, feed: &Feed) -> Result<Vec<Alert>, Error> {
-        let Feed {
-            shard, collection, ..
-        } = feed;
-        let excursions =
-            self.ingest
-                .excursions(shard, collection, &Selection::active(FIRING_MAX))?;
-        let alert =
-            |excursion| Alert::from_excursion(&shard.name, collection, excursion, Status::Firing);
-        Ok(excursions.into_iter().map(alert).collect())
     }
 
     fn publish(&self, feed: &Feed) -> Result<(), Error> {

@@ -177,6 +177,7 @@ fn limit_group(
             if omitted.contains(&alert.object) {
                 others.remove(&alert.object);
                 entry.held_until_ms = now_ms + ABSENCE_MS;
+                entry.is_observed = true;
             }
         }
     }

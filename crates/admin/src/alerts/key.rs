@@ -85,10 +85,6 @@ impl Key {
             .chain([self.as_str()])
     }
 
-    pub(super) fn covers(&self, other: &Self) -> bool {
-        other.prefixes().any(|prefix| prefix == self.0)
-    }
-
     /// The name of this key's entry in the catalog, where the key itself could be too long.
     pub(super) fn catalog_name(&self) -> Name {
         Name::truncated_from(digest(&self.0).as_bytes())
@@ -107,9 +103,10 @@ mod tests {
     fn a_key_covers_only_whole_parts() {
         let queue = Key::new(&["vhost", "/", "queue", "a"]);
         let alert = |name| Key::new(&["vhost", "/", "queue", name, "queue_full"]);
-        assert!(queue.covers(&alert("a")));
-        assert!(!queue.covers(&alert("ab")));
-        assert!(!queue.covers(&alert("a:b")));
+        let covers = |key: &Key| key.prefixes().any(|prefix| prefix == queue.as_str());
+        assert!(covers(&alert("a")));
+        assert!(!covers(&alert("ab")));
+        assert!(!covers(&alert("a:b")));
     }
 
     #[test]

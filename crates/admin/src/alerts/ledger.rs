@@ -3,12 +3,16 @@
 //! The record is in the catalog, so it outlasts a collection and a leader, and backups have it.
 //! Additions that the catalog does not have yet are kept in the [`LedgerFile`].
 //!
+//! An open alert is *announced* if the receiver is known to have its start: this process sent it
+//! last, it was accepted, and no other node has written its record since.
+//!
 //! Invariant: an alert is added before its start is sent, and removed after its end is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::host::node_name;
 use menzil_base::log;
 use menzil_model::Name;
 use menzil_node::driver::Node;
@@ -18,13 +22,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Alerts;
-use super::alert::{Alert, READING};
-use super::findings::{can_store, is_responsible, run_store};
+use super::alert::{Alert, READING, shorten_object};
+use super::findings::{can_store, has_current_catalog, is_responsible, run_store};
 use super::key::{Key, Scope};
 use super::ledger_file::LedgerFile;
+use super::silences::Silences;
 
 const RECORDS_MAX: usize = 100_000;
 /// The most records in one change of the catalog.
@@ -33,6 +38,8 @@ const RECORD_BYTES: u64 = 512;
 /// How long a request waits for the catalog.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a node may need to learn that it has lost a leadership.
+const LEADERSHIP_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -45,8 +52,13 @@ pub(super) struct Ledger {
 struct State {
     /// The changes that the catalog does not have yet.
     unstored: BTreeMap<[Name; 2], Change>,
-    /// The ends that wait to be sent. Each precedes all other changes of its alert.
-    ends: BTreeMap<Key, Alert>,
+    /// The corrections that wait to be sent. Each precedes all other changes of its alert.
+    corrections: BTreeMap<Key, Alert>,
+    /// The keys for which this node's last request was an accepted start. They are not stored,
+    /// because a restore or another `alert_url` would make them untrue.
+    accepted: BTreeSet<Key>,
+    /// The alerts of the recent requests in a cluster, with the times at which those completed.
+    recent: BTreeMap<Key, (Instant, Record)>,
     /// Increases when a request begins, and when it is accepted.
     version: u64,
 }
@@ -67,19 +79,55 @@ pub(super) enum Record {
         key: Key,
         since: u64,
         field: Option<String>,
+        /// The topic, if the key has only its digest.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        long_topic: Option<String>,
+        /// The node that wrote the record.
+        #[serde(default)]
+        node: String,
     },
+}
+
+/// One group of the ledger at one moment.
+pub(super) struct Snapshot {
+    pub(super) records: Vec<Record>,
+    pub(super) announced: BTreeSet<Key>,
+    /// The version to pass to [`Ledger::queue_corrections`].
+    pub(super) version: u64,
 }
 
 impl Record {
     fn new(alert: &Alert) -> Self {
+        let node = node_name().to_owned();
         if alert.kind != READING {
-            return Self::Finding(Box::new(alert.clone()));
+            return Self::Finding(Box::new(Alert {
+                node,
+                ..alert.clone()
+            }));
         }
         Self::Reading {
             key: alert.key.clone(),
             since: alert.since,
             field: alert.details.field.clone(),
+            long_topic: alert
+                .details
+                .topic
+                .as_deref()
+                .filter(|topic| topic.len() > Name::BYTES_MAX)
+                .map(shorten_object),
+            node,
         }
+    }
+
+    fn is_own(&self) -> bool {
+        match self {
+            Self::Finding(alert) => alert.node == node_name(),
+            Self::Reading { node, .. } => node == node_name(),
+        }
+    }
+
+    fn encode(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
     }
 
     fn decode(json: &str) -> Option<Self> {
@@ -104,6 +152,10 @@ impl Record {
 }
 
 impl State {
+    fn is_full(&self, catalog: &Catalog) -> bool {
+        catalog.open_alerts.iter().len() + self.unstored.len() >= RECORDS_MAX
+    }
+
     fn contains(&self, catalog: &Catalog, name: &[Name; 2]) -> bool {
         self.unstored.contains_key(name) || catalog.open_alerts.get(name.each_ref()).is_some()
     }
@@ -129,14 +181,24 @@ impl Ledger {
         state.version += 1;
         let mut added = Vec::new();
         let mut omitted = 0_usize;
-        for alert in latest(alerts).filter(|alert| alert.is_firing()) {
-            state.ends.remove(&alert.key);
+        for alert in latest(alerts) {
+            state.accepted.remove(&alert.key);
+            if state
+                .corrections
+                .get(&alert.key)
+                .is_some_and(|waiting| waiting.status != alert.status)
+            {
+                state.corrections.remove(&alert.key);
+            }
+            if !alert.is_firing() {
+                continue;
+            }
             let record = Record::new(alert);
             let name = record.catalog_key();
-            let count = catalog.open_alerts.iter().len() + state.unstored.len();
-            if count < RECORDS_MAX || state.contains(&catalog, &name) {
-                let json = serde_json::to_string(&record).unwrap_or_default();
-                state.unstored.insert(name.clone(), Change::Add(json));
+            if !state.is_full(&catalog) || state.contains(&catalog, &name) {
+                state
+                    .unstored
+                    .insert(name.clone(), Change::Add(record.encode()));
                 added.push(name);
             } else {
                 omitted += 1;
@@ -154,13 +216,56 @@ impl Ledger {
         added
     }
 
-    /// Removes the alerts that an accepted request has ended.
+    /// Remembers a request that has succeeded or failed, for [`Self::review`].
+    pub(super) fn record_completion(&self, node: &Node, alerts: &[Alert]) {
+        if node.cluster.is_some() {
+            let now = Instant::now();
+            let records =
+                latest(alerts).map(|alert| (alert.key.clone(), (now, Record::new(alert))));
+            self.state.lock().recent.extend(records);
+        }
+    }
+
+    /// Forgets the accepted starts that are silenced, or have become another node's task.
+    ///
+    /// A recent request may have arrived after that node's requests. Its alerts are recorded again,
+    /// which leaves them open and not announced, so that node sends their current status.
+    pub(super) fn review(&self, node: &Node) {
+        let silences = Silences::read(node);
+        let is_current = has_current_catalog(node);
+        let mut scopes = BTreeMap::new();
+        let mut is_own = |key: &Key| {
+            *scopes
+                .entry(key.prefixes().nth(1).map(str::to_owned))
+                .or_insert_with(|| is_responsible(node, key))
+        };
+        let mut state = self.state.lock();
+        state
+            .accepted
+            .retain(|key| is_own(key) && silences.until(key).is_none());
+        for (key, (completed_at, record)) in std::mem::take(&mut state.recent) {
+            if !is_own(&key) {
+                state
+                    .unstored
+                    .insert(record.catalog_key(), Change::Add(record.encode()));
+                self.changes.send_replace(());
+            } else if !is_current || completed_at.elapsed() < LEADERSHIP_DELAY {
+                state.recent.insert(key, (completed_at, record));
+            }
+        }
+    }
+
+    /// Notes the starts of an accepted request, and removes the alerts that it has ended.
     pub(super) fn confirm(&self, node: &Node, alerts: &[Alert]) {
         let mut state = self.state.lock();
         let catalog = node.catalog.read();
         state.version += 1;
-        for alert in latest(alerts).filter(|alert| !alert.is_firing()) {
-            state.ends.remove(&alert.key);
+        for alert in latest(alerts) {
+            state.corrections.remove(&alert.key);
+            if alert.is_firing() {
+                state.accepted.insert(alert.key.clone());
+                continue;
+            }
             let name = Record::new(alert).catalog_key();
             if state.contains(&catalog, &name) {
                 state
@@ -186,8 +291,7 @@ impl Ledger {
         groups
     }
 
-    /// Returns the records of a group, and the version to pass to [`Self::queue_ends`].
-    pub(super) fn records(&self, node: &Node, group: &Name) -> (Vec<Record>, u64) {
+    pub(super) fn snapshot(&self, node: &Node, group: &Name) -> Snapshot {
         let state = self.state.lock();
         let version = state.version;
         let mut section = node.catalog.read().open_alerts.clone();
@@ -198,28 +302,48 @@ impl Ledger {
             };
         }
         drop(state);
-        let records = section
+        let records: Vec<_> = section
             .iter_prefix(group.as_bytes())
             .filter_map(|(_, json)| Record::decode(json))
             .collect();
-        (records, version)
+        let state = self.state.lock();
+        // A full ledger lacks some records. Their starts must not be repeated endlessly.
+        let mut announced = if state.is_full(&node.catalog.read()) {
+            state.accepted.clone()
+        } else {
+            BTreeSet::new()
+        };
+        for record in &records {
+            if record.is_own() && state.accepted.contains(record.key()) {
+                announced.insert(record.key().clone());
+            } else {
+                announced.remove(record.key());
+            }
+        }
+        Snapshot {
+            records,
+            announced,
+            version,
+        }
     }
 
-    /// Queues ends, unless a request since `version` may have started their alerts again.
-    pub(super) fn queue_ends(&self, ends: Vec<Alert>, version: u64) {
+    /// Queues corrections, unless a request since `version` may have outdated them.
+    pub(super) fn queue_corrections(&self, corrections: Vec<Alert>, version: u64) {
         let mut state = self.state.lock();
         if state.version == version {
-            for end in ends {
-                state.ends.entry(end.key.clone()).or_insert(end);
+            for alert in corrections {
+                state.corrections.entry(alert.key.clone()).or_insert(alert);
             }
         }
     }
 
-    /// Returns the waiting ends, and forgets those that have become another node's task.
-    pub(super) fn ends(&self, node: &Node) -> BTreeMap<Key, Alert> {
+    /// Returns the waiting corrections. Forgets silenced starts, and what is another node's task.
+    pub(super) fn corrections(&self, node: &Node, silences: &Silences) -> BTreeMap<Key, Alert> {
         let mut state = self.state.lock();
-        state.ends.retain(|key, _| is_responsible(node, key));
-        state.ends.clone()
+        state
+            .corrections
+            .retain(|key, alert| is_responsible(node, key) && !silences.mutes_start(alert));
+        state.corrections.clone()
     }
 
     /// Writes changes to the catalog, and returns whether that succeeded. Blocks the thread.

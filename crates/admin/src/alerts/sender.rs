@@ -190,10 +190,15 @@ impl Sender<'_> {
             .await;
         let result = self.post(&chat::body(&batch.alerts)).await;
         self.pace.record(start, Instant::now());
+        self.alerts
+            .ledger
+            .record_completion(self.node, &batch.alerts);
         match &result {
             Ok(()) => batch.confirm(self.alerts, self.node),
             Err(failure) => {
                 self.retries.not_before = self.retries.not_before.max(self.end_of_pause(failure));
+                // If these alerts cease to wait, a heartbeat shows whether the receiver works.
+                self.heartbeat_at = self.retries.not_before;
             }
         }
         result
@@ -203,6 +208,8 @@ impl Sender<'_> {
         let alerts = self.alerts;
         let woken = alerts.sender_wakeup.notified();
         if self.node.settings.alert_heartbeat_seconds == 0 {
+            // A silence or another leader may have taken over the alerts that failed.
+            self.doctor.set_delivery_finding(None);
             woken.await;
         } else if timeout_at(self.heartbeat_at, woken).await.is_err() {
             let text = format!("Node {} is running.", node_name());

@@ -1,7 +1,4 @@
 //! Silences, which keep alerts from being sent to `alert_url` for a time.
-//!
-//! A silence stays in the catalog for [`KEPT_MS`] after its end. A node that starts in that time
-//! still learns that it must send the alerts which were held back.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +12,6 @@ use serde_json::{Value, json};
 use super::alert::{Alert, calendar_ms};
 use super::key::{Key, Scope};
 
-const KEPT_MS: u64 = 86_400_000;
 const PER_USER_MAX: usize = 1000;
 
 /// A period in which some alerts are not sent to `alert_url`.
@@ -40,8 +36,6 @@ pub(crate) struct Silence {
 #[derive(Default)]
 pub(crate) struct Silences {
     pub(crate) active: BTreeMap<String, Silence>,
-    /// The silences that have ended within [`KEPT_MS`].
-    pub(super) ended: Vec<Silence>,
 }
 
 impl Silences {
@@ -53,8 +47,6 @@ impl Silences {
                 silences
                     .active
                     .insert(silence.key.as_str().to_owned(), silence);
-            } else if !silence.is_obsolete(now_ms) {
-                silences.ended.push(silence);
             }
         }
         silences
@@ -70,6 +62,10 @@ impl Silences {
     pub(super) fn mutes(&self, alert: &Alert) -> bool {
         self.covering(&alert.key)
             .any(|silence| alert.is_firing() || alert.since > silence.since)
+    }
+
+    pub(super) fn mutes_start(&self, alert: &Alert) -> bool {
+        alert.is_firing() && self.mutes(alert)
     }
 
     fn covering(&self, key: &Key) -> impl Iterator<Item = &Silence> {
@@ -89,18 +85,17 @@ impl Silence {
         let now_ms = self.since;
         let mut count = 0;
         for other in stored(catalog) {
-            if other.is_obsolete(now_ms) {
+            if other.until <= now_ms {
                 catalog.silences.remove(entry_key(&other.key));
             } else if other.key != self.key {
                 count += usize::from(other.user == self.user);
-            } else if other.until > now_ms {
+            } else {
                 self.since = other.since;
             }
         }
         if count >= PER_USER_MAX {
             return Err(ChangeError::Invalid(format!(
-                "a user can have at most {PER_USER_MAX} silences, including those that ended in \
-                 the last day"
+                "a user can have at most {PER_USER_MAX} silences"
             )));
         }
         catalog.silences.set(entry_key(&self.key), json!(self));
@@ -109,19 +104,14 @@ impl Silence {
 
     /// Ends the silence that has exactly this key.
     pub(crate) fn end(catalog: &mut Catalog, key: &Key, now_ms: u64) -> Result<(), ChangeError> {
-        let mut silence = catalog
+        catalog
             .silences
             .get(entry_key(key))
             .and_then(decode)
             .filter(|silence| silence.until > now_ms)
             .ok_or(ChangeError::NotFound)?;
-        silence.until = now_ms;
-        catalog.silences.set(entry_key(key), json!(silence));
+        catalog.silences.remove(entry_key(key));
         Ok(())
-    }
-
-    fn is_obsolete(&self, now_ms: u64) -> bool {
-        self.until + KEPT_MS < now_ms
     }
 }
 

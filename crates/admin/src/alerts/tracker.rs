@@ -31,12 +31,24 @@ pub(super) struct Entry {
     /// The alert does not end before this time.
     #[serde(skip)]
     pub(super) held_until_ms: u64,
+    /// False for an inherited alert, until the doctor finds its problem again.
+    #[serde(skip)]
+    pub(super) is_observed: bool,
 }
 
 impl Tracker {
     pub(super) fn firing(&self) -> impl Iterator<Item = &Alert> {
         self.entries
             .values()
+            .map(|entry| &entry.alert)
+            .filter(|alert| alert.is_firing())
+    }
+
+    /// Returns the alerts whose problem is known to exist, and whose start does not wait.
+    pub(super) fn delivered_starts(&self) -> impl Iterator<Item = &Alert> {
+        self.entries
+            .values()
+            .filter(|entry| entry.is_observed && entry.delivered == Some(Status::Firing))
             .map(|entry| &entry.alert)
             .filter(|alert| alert.is_firing())
     }
@@ -74,6 +86,7 @@ impl Tracker {
             alert,
             delivered,
             held_until_ms: now_ms + ABSENCE_MS,
+            is_observed: true,
         };
         self.entries.insert(entry.alert.key.clone(), entry);
         news

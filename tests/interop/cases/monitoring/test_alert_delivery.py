@@ -103,7 +103,7 @@ def test_an_alert_whose_state_is_lost_ends_after_a_restart(node, receiver, loss)
     api.put("vhosts/shop")
     api.put("permissions/shop/guest", {"read": ".*", "configure": ".*", "write": ".*"})
     api.put("ingest-rules/shop/readings", RULE)
-    api.post("mqtt/publish/shop", {"topic": "cold/a", "payload": '{"celsius": 12}', "qos": 1})
+    api.post("mqtt/publish/shop", {"topic": "cold/" + "a" * 300, "payload": '{"celsius": 12}', "qos": 1})
     start = receiver.wait("vhost:shop:collection:readings:warm")
     receiver.status = lambda _: 503
     if loss == "collection":
@@ -137,6 +137,49 @@ def test_a_restore_ends_only_the_alerts_that_it_has_lost(node, receiver, tmp_pat
     restore(broker, tmp_path / "backup", "restored")
     receiver.wait(f"{COLLECTION}:dead", "resolved")
     assert receiver.alerts(WARM) and not receiver.alerts(WARM, "resolved")
+
+
+@pytest.mark.parametrize("had_url", [False, True])
+def test_a_new_receiver_gets_what_is_firing(node, receiver, had_url):
+    broker = node(alert_url=f"{receiver.url}/old") if had_url else node()
+    api = broker.api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "a", 12)
+    pause_queue(api)
+    keys = PAUSED, f"{WARM}a"
+    until(lambda: all(receiver.alerts(key) if had_url else listed(api, key) for key in keys), pause=0.2)
+    broker.stop()
+    receiver.accepted.clear()
+    broker.settings += ["--set", f"alert_url={receiver.url}"]
+    broker.start()
+    for key in keys:
+        receiver.wait(key)
+
+
+def test_a_silenced_start_follows_an_end_that_outlasts_the_silence(node, receiver):
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "a", 12)
+    receiver.wait(WARM)
+    silence = path("alerts", "silences", COLLECTION)
+    api.put(silence, {"seconds": 3600})
+    receiver.status = lambda _: 503
+    for celsius in 4, 15:
+        send_reading(api, "a", celsius)
+    until(lambda: sum(b"resolved" in request.body for request in receiver.requests) >= 2)
+    api.delete(silence)
+    receiver.status = lambda _: 200
+    until(lambda: receiver.alerts(WARM)[-1]["peak"] == 15, pause=0.2)
+
+
+def test_the_text_names_each_field_of_a_key(node, receiver):
+    api = node(alert_url=receiver.url).api()
+    for field in "air", "core":
+        api.put(f"ingest-rules/%2F/{field}", RULE | {"alerts": [{"name": "warm", "field": field, "above": 8}]})
+    for air, text in (12, "'air' of 'cold/a' has been"), (4, "'air' of 'cold/a' was"):
+        api.post("mqtt/publish/%2F", {"topic": "cold/a", "payload": json.dumps({"air": air, "core": 12}), "qos": 1})
+        until(lambda: any(text in body["text"] for body in receiver.bodies()))  # noqa: B023
+        assert receiver.alerts(WARM)[-1]["status"] == "firing"
 
 
 @clears("alert_delivery")

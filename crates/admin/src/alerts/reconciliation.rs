@@ -1,7 +1,7 @@
-//! Ends the *orphans*: the open alerts of the ledger that are not firing, and for which no end
-//! waits. A deletion, a restore, a repair, a restart or a failover can leave them.
+//! Compares the ledger with what is firing, and queues a *correction* for each difference: an end
+//! for an open alert that is not firing, and a start for a firing alert that is not announced.
 //!
-//! Invariant: an alert whose state is unknown is not an orphan.
+//! Invariant: an alert gets no correction while its state is unknown, or a change of it waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use super::alert::{Alert, Status, calendar_ms};
 use super::feeds::FIRING_MAX;
 use super::findings::{has_current_catalog, is_responsible, rediscovery_ms};
 use super::key::Key;
-use super::ledger::Record;
+use super::ledger::{Record, Snapshot};
+use super::silences::Silences;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a search is this many times as long as the search, up to [`PAUSE_MAX`].
@@ -31,14 +32,25 @@ const PAUSE_FACTOR: u32 = 100;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The time that a collection has to report an end itself, or to find an excursion again.
 const READING_DELAY_MS: u64 = 3000;
-/// The most ends that one search queues.
-const ENDS_MAX: usize = 5000;
+/// The time that a collection has to report a start itself.
+const START_DELAY_MS: u64 = 1000;
+/// The most corrections that one search queues.
+const CORRECTIONS_MAX: usize = 5000;
 
 pub(super) async fn search_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &Arc<Ingest>) {
     // Each group has its own task, because the database of a virtual host can be slow.
     let mut searches = BTreeMap::new();
     while node.sleep(INTERVAL).await {
-        let groups = alerts.ledger.groups(node);
+        alerts.ledger.review(node);
+        let mut groups = alerts.ledger.groups(node);
+        groups.insert(Name::empty());
+        groups.extend(
+            alerts
+                .feeds
+                .lock()
+                .iter()
+                .map(|feed| feed.shard.name.clone()),
+        );
         searches.retain(|group, _| groups.contains(group));
         for group in groups {
             let search = searches.entry(group.clone()).or_insert_with(|| {
@@ -48,6 +60,7 @@ pub(super) async fn search_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: 
                     ingest: Arc::clone(ingest),
                     group,
                     found_at_ms: BTreeMap::new(),
+                    positions: BTreeMap::new(),
                     due_at: Instant::now(),
                 }))
             });
@@ -68,8 +81,10 @@ struct Search {
     node: Arc<Node>,
     ingest: Arc<Ingest>,
     group: Name,
-    /// Since when each alert has been an orphan in every search.
-    found_at_ms: BTreeMap<Key, u64>,
+    /// Since when every search has found each correction, by its key and whether it is a start.
+    found_at_ms: BTreeMap<(Key, bool), u64>,
+    /// The position of each collection's last change after the previous search.
+    positions: BTreeMap<CollectionName, u64>,
     due_at: Instant,
 }
 
@@ -78,52 +93,70 @@ impl Search {
         let began = Instant::now();
         let before = std::mem::take(&mut self.found_at_ms);
         let has_findings = self.group.as_bytes().is_empty();
-        if !has_findings && !self.may_end_readings() {
+        if !has_findings && !self.may_correct_readings() {
             return;
         }
-        let (records, version) = self.alerts.ledger.records(&self.node, &self.group);
-        let mut ends = if has_findings {
-            self.end_findings(records)
+        let Snapshot {
+            records,
+            announced,
+            version,
+        } = self.alerts.ledger.snapshot(&self.node, &self.group);
+        let mut corrections = if has_findings {
+            self.correct_findings(records, &announced)
         } else {
-            self.end_readings(records)
+            self.correct_readings(records, &announced)
         };
-        ends.truncate(ENDS_MAX);
+        let silences = Silences::read(&self.node);
+        corrections.retain(|alert| !silences.mutes_start(alert));
+        corrections.truncate(CORRECTIONS_MAX);
         let now_ms = self.node.clock.now_ms();
-        ends.retain(|end| {
-            let found_at_ms = before.get(&end.key).copied().unwrap_or(now_ms);
-            self.found_at_ms.insert(end.key.clone(), found_at_ms);
-            let delay_ms = if has_findings {
-                rediscovery_ms(&self.node, end)
+        corrections.retain(|alert| {
+            let id = (alert.key.clone(), alert.is_firing());
+            let found_at_ms = before.get(&id).copied().unwrap_or(now_ms);
+            self.found_at_ms.insert(id, found_at_ms);
+            let delay_ms = if alert.is_firing() {
+                START_DELAY_MS
+            } else if has_findings {
+                rediscovery_ms(&self.node, alert)
             } else {
                 READING_DELAY_MS
             };
             found_at_ms + delay_ms <= now_ms
         });
-        if !ends.is_empty() {
-            self.alerts.ledger.queue_ends(ends, version);
+        if !corrections.is_empty() {
+            self.alerts.ledger.queue_corrections(corrections, version);
             self.alerts.sender_wakeup.notify_one();
         }
         self.due_at = Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
     }
 
-    fn may_end_readings(&self) -> bool {
+    fn may_correct_readings(&mut self) -> bool {
         let vhost = Key::new(&["vhost", &text_of(self.group.as_bytes())]);
         is_responsible(&self.node, &vhost) && has_current_catalog(&self.node)
     }
 
-    fn end_findings(&self, records: Vec<Record>) -> Vec<Alert> {
+    fn correct_findings(&self, records: Vec<Record>, announced: &BTreeSet<Key>) -> Vec<Alert> {
         if !*self.alerts.has_report.borrow() {
             return Vec::new();
         }
+        let starts: Vec<_> = self
+            .alerts
+            .tracker
+            .lock()
+            .delivered_starts()
+            .filter(|alert| !announced.contains(&alert.key))
+            .cloned()
+            .collect();
         records
             .into_iter()
             .filter(|record| is_responsible(&self.node, record.key()))
             .filter(|record| !self.alerts.tracker.lock().will_end(record.key()))
             .filter_map(|record| self.end_of(record))
+            .chain(starts)
             .collect()
     }
 
-    fn end_readings(&self, records: Vec<Record>) -> Vec<Alert> {
+    fn correct_readings(&mut self, records: Vec<Record>, announced: &BTreeSet<Key>) -> Vec<Alert> {
         let mut collections = BTreeMap::<String, BTreeMap<Key, Alert>>::new();
         for end in records.into_iter().filter_map(|record| self.end_of(record)) {
             collections
@@ -131,20 +164,18 @@ impl Search {
                 .or_default()
                 .insert(end.key.clone(), end);
         }
-        let feeds = self.alerts.feeds.lock().clone();
-        for feed in feeds.iter().filter(|feed| feed.shard.name == self.group) {
-            if let Some(ends) = collections.get_mut(feed.collection.as_str()) {
-                feed.state.lock().remove_waiting(ends);
-            }
-        }
+        let earlier_positions = std::mem::take(&mut self.positions);
         let node = &self.node;
         if let Some(shard) = node.shards.get(self.group.as_bytes()) {
             let opened = self.ingest.alert_positions(&shard);
             let rules = ingest_rules::applicable(&node.settings, &node.catalog.read(), &shard.name);
-            collections.retain(|collection, ends| {
+            for (name, _) in &opened {
+                collections.entry(name.as_str().to_owned()).or_default();
+            }
+            collections.retain(|collection, corrections| {
                 match opened.iter().find(|(name, _)| name.as_str() == collection) {
                     Some((name, _)) => matches!(
-                        self.compare(&shard, name, ends),
+                        self.compare(&shard, name, announced, corrections),
                         Ok(()) | Err(Error::NotFound(_))
                     ),
                     // If a rule has alerts, the collection has yet to be opened.
@@ -154,8 +185,28 @@ impl Search {
                     }),
                 }
             });
+            self.positions = self
+                .ingest
+                .alert_positions(&shard)
+                .into_iter()
+                .map(|(name, position)| (name, position.last))
+                .collect();
         } else if node.has_vhost(self.group.as_bytes()) {
             return Vec::new();
+        }
+        let feeds = self.alerts.feeds.lock().clone();
+        for feed in feeds.iter().filter(|feed| feed.shard.name == self.group) {
+            if let Some(corrections) = collections.get_mut(feed.collection.as_str()) {
+                let state = feed.state.lock();
+                state.remove_waiting(corrections);
+                // A start must not overtake a feed that waits for a majority to store it.
+                if earlier_positions
+                    .get(&feed.collection)
+                    .is_some_and(|last| state.offered < *last)
+                {
+                    corrections.retain(|_, alert| !alert.is_firing());
+                }
+            }
         }
         collections
             .into_values()
@@ -163,23 +214,37 @@ impl Search {
             .collect()
     }
 
-    /// Removes the ends of firing alerts, and replaces those whose true end is in the history.
+    /// Given the ends of all open alerts, removes those that are firing, and adds missing starts.
     fn compare(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+        announced: &BTreeSet<Key>,
+        corrections: &mut BTreeMap<Key, Alert>,
+    ) -> Result<(), Error> {
+        let mut starts = BTreeMap::new();
+        for excursion in self
+            .ingest
+            .excursions(shard, name, &Selection::active(usize::MAX))?
+        {
+            let start = Alert::from_excursion(&shard.name, name, excursion, Status::Firing);
+            corrections.remove(&start.key);
+            if !announced.contains(&start.key) {
+                starts.insert(start.key.clone(), start);
+            }
+        }
+        self.use_stored_ends(shard, name, corrections)?;
+        corrections.append(&mut starts);
+        Ok(())
+    }
+
+    /// Replaces the ends whose true end is in the history.
+    fn use_stored_ends(
         &self,
         shard: &ShardDriver,
         name: &CollectionName,
         ends: &mut BTreeMap<Key, Alert>,
     ) -> Result<(), Error> {
-        let to_end =
-            |excursion| Alert::from_excursion(&shard.name, name, excursion, Status::Resolved);
-        if !ends.is_empty() {
-            for firing in self
-                .ingest
-                .excursions(shard, name, &Selection::active(usize::MAX))?
-            {
-                ends.remove(&to_end(firing).key);
-            }
-        }
         let Some(since) = ends.values().map(|end| end.since).min() else {
             return Ok(());
         };
@@ -200,7 +265,7 @@ impl Search {
             .into_iter()
             .rev()
         {
-            let stored = to_end(excursion);
+            let stored = Alert::from_excursion(&shard.name, name, excursion, Status::Resolved);
             if let Some(end) = ends.get_mut(&stored.key)
                 && stored.ended.is_some_and(|ended| ended > end.since)
             {
@@ -213,7 +278,13 @@ impl Search {
     fn end_of(&self, record: Record) -> Option<Alert> {
         let alert = match record {
             Record::Finding(alert) => *alert,
-            Record::Reading { key, since, field } => Alert::from_lost_excursion(key, since, field)?,
+            Record::Reading {
+                key,
+                since,
+                field,
+                long_topic,
+                ..
+            } => Alert::from_lost_excursion(key, since, field, long_topic)?,
         };
         Some(Alert {
             status: Status::Resolved,
