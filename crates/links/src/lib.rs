@@ -51,7 +51,6 @@ pub use cause::ErrorCause;
 pub use endpoints::{Endpoint, Endpoints};
 pub use history::StateChange;
 pub use keys::levels::check_key_levels;
-pub use memory::held_bytes;
 pub use permit::authorize_definition;
 pub use pump::LOCK_QUEUE_PREFIX;
 pub use settings::{StaticLink, static_links};

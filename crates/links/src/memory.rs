@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_node::driver::Node;
-use menzil_node::resources::alarms::IgnoredAlarm;
+use menzil_node::resources::link_memory::HELD_BYTES;
 
 /// The most bytes that a link holds from Menzil, or in one direction of a bridge.
 const BYTES_MAX: u64 = 16 << 20;
@@ -15,8 +15,6 @@ const WATERMARK_DIVISOR: u64 = 8;
 /// The divisor for [`Pool::OtherBrokerWithReserve`].
 const RESERVE_WATERMARK_DIVISOR: u64 = 4;
 
-/// What all links hold. Like the watermark, the sums cover the whole process.
-static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
 /// What the links of each pool hold beyond their own allowances.
 static MENZIL_SHARED_BYTES: AtomicU64 = AtomicU64::new(0);
 static BRIDGE_SHARED_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -100,31 +98,6 @@ impl MemoryShare {
 impl Drop for MemoryShare {
     fn drop(&mut self) {
         self.set_bytes(0);
-    }
-}
-
-/// Returns the size of the messages that all links of this process hold or have asked for.
-pub fn held_bytes() -> u64 {
-    HELD_BYTES.load(Ordering::Relaxed)
-}
-
-/// Returns the alarm that must not block links. If their own messages cause the memory alarm, only
-/// forwarding those can end it.
-pub(crate) fn ignored_alarm(node: &Node) -> IgnoredAlarm {
-    if node.blocked_reason().is_none() {
-        return IgnoredAlarm::None;
-    }
-    let usage = node.alarms.usage();
-    let held_bytes = held_bytes();
-    // A held message can have copies in the buffers of its source and of its destination.
-    let other_bytes = usage.memory_used.saturating_sub(3 * held_bytes);
-    // A tiny watermark is a way to block all publishers.
-    let is_cause = held_bytes > usage.memory_limit / WATERMARK_DIVISOR
-        && other_bytes.max(BYTES_MAX) < usage.memory_limit;
-    if is_cause {
-        IgnoredAlarm::Memory
-    } else {
-        IgnoredAlarm::None
     }
 }
 

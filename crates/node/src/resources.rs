@@ -2,5 +2,6 @@
 
 pub mod alarms;
 pub(crate) mod disposal;
+pub mod link_memory;
 pub mod monitor;
 pub mod subscriber_memory;

@@ -12,6 +12,7 @@ use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
 use menzil_node::monitoring::views;
 use menzil_node::resources::alarms::{Alarm, ResourceUsage};
+use menzil_node::resources::link_memory;
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
@@ -255,7 +256,7 @@ fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueue
 fn memory_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
     let used = format_size(usage.memory_used);
     let limit = format_size(usage.memory_limit);
-    let are_links_large = menzil_links::held_bytes() > usage.memory_used / 4;
+    let are_links_large = link_memory::held_bytes() > usage.memory_used / 4;
     Shortage {
         resource: Resource::Memory,
         setting: "memory_high_watermark",

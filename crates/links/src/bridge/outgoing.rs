@@ -32,13 +32,22 @@ pub(super) struct OutgoingPublishes<'a> {
     link: &'a Link,
     limits: &'a Limits,
     /// The messages without PUBACK or PUBREC, by packet identifier.
-    unanswered: BTreeMap<u16, OwnedTopicDelivery>,
+    unanswered: BTreeMap<u16, DeliverySummary>,
     /// Whether the broker has answered any message on this connection.
     has_answers: bool,
     /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
     lacks_qos_2: bool,
     /// When a dropped message was last logged.
     drop_logged_at: Option<Instant>,
+}
+
+/// What a bridge needs of a message after sending it. The content can then leave memory.
+struct DeliverySummary {
+    packet_id: u16,
+    qos: u8,
+    retain: bool,
+    topic: Box<[u8]>,
+    body_bytes: u64,
 }
 
 /// The packet with which the broker has answered a PUBLISH.
@@ -73,22 +82,29 @@ impl<'a> OutgoingPublishes<'a> {
     pub(super) fn publish(
         &mut self,
         session: &Session,
-        delivery: OwnedTopicDelivery,
+        delivery: &OwnedTopicDelivery,
         out: &mut Vec<u8>,
     ) {
         // The notes are the message's MQTT topic and properties. Only they are read, so the
         // connection and the journal index are placeholders.
         let borrowed = delivery.borrowed(ConnectionId(0), 0);
         let notes = borrowed.notes();
+        let summary = DeliverySummary {
+            packet_id: delivery.packet_id,
+            qos: delivery.qos,
+            retain: delivery.retain,
+            topic: notes.topic.into(),
+            body_bytes: delivery.message.body_bytes(),
+        };
         // The bridge sends its state itself, and the retained copy may be out of date.
         if delivery.retain && self.bridge.is_state_topic(notes.topic) {
-            return remove_from_session(session, &delivery);
+            return remove_from_session(session, &summary);
         }
         let Some(topic) = self.bridge.map_topic(Direction::Out, notes.topic) else {
-            return self.discard(session, &delivery, "its topic line was removed");
+            return self.discard(session, &summary, "its topic line was removed");
         };
         let Ok(topic) = topic_name(&topic) else {
-            return self.discard(session, &delivery, "the prefixes leave no valid topic");
+            return self.discard(session, &summary, "the prefixes leave no valid topic");
         };
 
         let mut properties = notes.properties.to_vec();
@@ -118,12 +134,12 @@ impl<'a> OutgoingPublishes<'a> {
 
         let encoded = packet.encode(self.limits.version, out);
         if !encoded.is_ok_and(|bytes| self.limits.keep_packet_if_fits(out, bytes)) {
-            self.discard_oversized(session, &delivery);
+            self.discard_oversized(session, &summary);
         } else if needs_ack {
-            self.unanswered.insert(delivery.packet_id, delivery);
+            self.unanswered.insert(delivery.packet_id, summary);
         } else {
             self.link.status.lock().forwarded += 1;
-            remove_from_session(session, &delivery);
+            remove_from_session(session, &summary);
         }
     }
 
@@ -200,7 +216,7 @@ impl<'a> OutgoingPublishes<'a> {
 
     /// Warns once about a PUBACK for QoS 2. RabbitMQ treats QoS 2 as QoS 1, and cannot announce
     /// that before MQTT 5.0.
-    fn warn_if_qos_2_unsupported(&mut self, delivery: &OwnedTopicDelivery) {
+    fn warn_if_qos_2_unsupported(&mut self, delivery: &DeliverySummary) {
         let was_sent_with_qos_2 = delivery.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce;
         if was_sent_with_qos_2 && !self.lacks_qos_2 {
             self.lacks_qos_2 = true;
@@ -210,13 +226,13 @@ impl<'a> OutgoingPublishes<'a> {
         }
     }
 
-    fn discard_oversized(&mut self, session: &Session, delivery: &OwnedTopicDelivery) {
+    fn discard_oversized(&mut self, session: &Session, delivery: &DeliverySummary) {
         session.report_oversized();
         let reason = "it exceeds the broker's size limit or bridge_max_packet_size";
         self.discard(session, delivery, reason);
     }
 
-    fn discard(&mut self, session: &Session, delivery: &OwnedTopicDelivery, reason: &str) {
+    fn discard(&mut self, session: &Session, delivery: &DeliverySummary, reason: &str) {
         let reason = format!("dropped {}: {reason}", describe_message(delivery));
         if self
             .drop_logged_at
@@ -233,7 +249,7 @@ impl<'a> OutgoingPublishes<'a> {
 }
 
 /// Removes a message from the session, without the PUBREL of QoS 2.
-fn remove_from_session(session: &Session, delivery: &OwnedTopicDelivery) {
+fn remove_from_session(session: &Session, delivery: &DeliverySummary) {
     let packet_id = delivery.packet_id;
     match delivery.qos {
         0 => {}
@@ -246,10 +262,10 @@ fn remove_from_session(session: &Session, delivery: &OwnedTopicDelivery) {
     }
 }
 
-fn describe_message(delivery: &OwnedTopicDelivery) -> String {
-    let topic = quote_for_error(delivery.borrowed(ConnectionId(0), 0).notes().topic);
+fn describe_message(delivery: &DeliverySummary) -> String {
+    let topic = quote_for_error(&delivery.topic);
     let qos = delivery.qos;
-    let bytes = delivery.message.body_bytes();
+    let bytes = delivery.body_bytes;
     let retained = if delivery.retain { ", retained" } else { "" };
     format!("the message on {topic} (QoS {qos}, {bytes} bytes{retained})")
 }

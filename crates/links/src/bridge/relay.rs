@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, Bytes, BytesMut};
 use menzil_client::raw::Transport;
 use menzil_core::{
     BlockReason, Body, EndReason, SessionOutput, SessionRequest, TopicPublish, Verdict,
@@ -20,6 +20,7 @@ use menzil_mqtt::codec::{
 };
 use menzil_node::client::Session;
 use menzil_node::driver::Node;
+use menzil_node::resources::link_memory;
 use tokio::time::{Instant, timeout};
 
 use super::handshake::{IN_FLIGHT_QOS_2_MAX, Limits};
@@ -30,7 +31,7 @@ use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
 use crate::end::LinkError;
-use crate::memory;
+use crate::memory::{MemoryShare, Pool};
 use crate::pace::Throttle;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, RateSample, State};
@@ -39,6 +40,8 @@ use crate::task::sleep_until_or_forever;
 /// How long a stopping bridge may take to finish the messages in flight and disconnect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After a larger packet, the input buffer is replaced, which frees its memory.
+const LARGE_PACKET_BYTES: usize = 128 << 10;
 /// How often the bridge's rate is measured. A connection that ends sooner counts as short-lived.
 pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -52,6 +55,8 @@ pub(super) struct Relay<'a, 'b> {
     local: &'a mut LocalSession<'b>,
     limits: &'a Limits,
     transport: Transport,
+    /// The memory of the buffers of `transport`.
+    transport_memory: MemoryShare,
     session: Session,
     subscriptions: Subscriptions<'a>,
     outgoing: OutgoingPublishes<'a>,
@@ -134,6 +139,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             local,
             limits,
             transport,
+            transport_memory: MemoryShare::new(Pool::Bridge),
             session,
             outgoing: OutgoingPublishes::new(bridge, link, limits),
             unanswered_incoming: 0,
@@ -303,6 +309,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         let may_read = self.waiting_in.has_capacity();
         let may_take_output = self.may_take_output();
         let transport = &mut self.transport;
+        let buffered_bytes = transport.input().len() + transport.output().len();
+        self.transport_memory.set_bytes(buffered_bytes as u64);
         let transfer = async {
             if may_read {
                 transport.transfer().await
@@ -371,6 +379,9 @@ impl<'a, 'b> Relay<'a, 'b> {
                 self.on_packet(&packet)?;
             }
             input.advance(bytes);
+            if bytes > LARGE_PACKET_BYTES {
+                input = BytesMut::from(&*input);
+            }
         }
         *self.transport.input() = input;
         Ok(())
@@ -381,7 +392,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
             if let Some(reason) = self
                 .session
-                .blocked_reason(memory::ignored_alarm(self.node))
+                .blocked_reason(link_memory::ignored_alarm(self.node))
             {
                 return Ok(PublishDelay::blocked(reason.into()));
             }
@@ -437,7 +448,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 // session.
                 Some(SessionOutput::Copy(delivery)) if !self.is_stopping || delivery.qos == 0 => {
                     self.outgoing
-                        .publish(&self.session, delivery, self.transport.output());
+                        .publish(&self.session, &delivery, self.transport.output());
                 }
                 Some(SessionOutput::Release { packet_id, .. }) => {
                     self.outgoing

@@ -13,12 +13,12 @@ use menzil_node::client::{Client, ClientError, MessageOrigin};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
+use menzil_node::resources::link_memory;
 
 use super::credit::DeliveryCredit;
 use super::held::HeldMessages;
 use super::{ConnectContext, Event, LinkError};
 use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
-use crate::memory;
 use crate::pace::Throttle;
 
 /// The status of a link that a backlog of another virtual host blocks. It names nothing, because
@@ -144,7 +144,7 @@ impl LocalConnection {
     /// How many messages may be published now, or why the node blocks this end.
     pub(super) fn publish_credit(&self) -> Result<u64, &'static str> {
         self.client
-            .publish_credit(memory::ignored_alarm(&self.node))
+            .publish_credit(link_memory::ignored_alarm(&self.node))
     }
 
     /// Executes a request. Returns the message count for a queue's declaration, and otherwise 0.

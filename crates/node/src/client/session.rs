@@ -4,6 +4,7 @@
 //! Invariant: no output is returned before the journal has committed what it reveals.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use menzil_core::{
@@ -18,6 +19,7 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::monitoring::system_topics::rename_remote_event;
 use crate::resources::alarms::IgnoredAlarm;
+use crate::resources::monitor::make_room_for_connection;
 use crate::storage::commit_log::CommitQuota;
 
 /// The session expiry interval with which MQTT keeps a session forever.
@@ -99,6 +101,10 @@ impl Session {
     }
 
     fn connect(node: Arc<Node>, shard: Arc<ShardDriver>, open: SessionOpen) -> Self {
+        node.subscriber_memory
+            .in_process_sessions
+            .fetch_add(1, Relaxed);
+        make_room_for_connection(&node);
         let connection = next_connection_id();
         let (sender, outputs) = mpsc::unbounded_channel();
         shard.bridges.lock().insert(connection, sender);
@@ -272,5 +278,9 @@ impl Drop for Session {
             expiry: None,
         }]);
         self.shard.bridges.lock().remove(&self.connection);
+        self.node
+            .subscriber_memory
+            .in_process_sessions
+            .fetch_sub(1, Relaxed);
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct SubscriberMemory {
     pub(crate) queued_bytes: AtomicU64,
     /// Whether the credit of connections has ever been reduced.
     pub(crate) has_reduced_credit: AtomicBool,
+    /// The sessions without a socket, such as those of bridges. They get credit like connections.
+    pub(crate) in_process_sessions: AtomicU64,
     /// The amount by which all virtual hosts reduce the credit of their connections. The lock is
     /// held while a change is applied.
     pub(crate) credit_reduction_bytes: Mutex<u64>,

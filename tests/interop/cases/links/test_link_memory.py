@@ -14,14 +14,14 @@ def here(node):
     return Site(node(memory_high_watermark="128MiB", body_cache_bytes="1MiB"))
 
 
-def stall(here, links, bodies):
+def stall(here, links, bodies, **keys):
     names = [f"q{number}" for number in range(links)]
     here.api.put("policies/%2F/full", FULL)
     for name in names:
         here.declare(name)
         here.publish(name, bodies)
     for name in names:
-        here.shovel(name, src_queue=name, dest_queue="to", reconnect_delay=0.5)
+        here.shovel(name, src_queue=name, dest_queue="to", reconnect_delay=0.5, **keys)
     until(lambda: all(here.length(name) < len(bodies) for name in names))
     return names
 
@@ -40,7 +40,17 @@ def test_stalled_shovels_take_one_message_each_beyond_their_shared_memory(here):
     assert sum(12 - here.length(name) for name in names) <= 168 + 11 + len(names)
 
 
-def test_the_memory_alarm_does_not_block_the_shovels_that_cause_it(here):
+def test_stalled_shovels_raise_no_alarm_while_the_machine_has_memory(here):
+    names = stall(here, 18, [b"x" * 8_000_000], dest_uri=here.uri)
+    until(lambda: here.api.get("nodes")[0]["mem_used"] > 128 << 20)
+    here.declare("healthy")
+    here.publish("healthy", [b"1"])
+    here.api.delete("policies/%2F/full")
+    until(lambda: here.length("to") == len(names))
+
+
+def test_the_memory_alarm_does_not_block_the_shovels_that_cause_it(node):
+    here = Site(node(memory_high_watermark="128MiB", memory_bytes="130MiB", body_cache_bytes="1MiB"))
     names = stall(here, 18, [b"x" * 8_000_000])
     until(lambda: has_alarm(here))
     until(lambda: "Repair those destinations" in str(here.api.get("doctor")))

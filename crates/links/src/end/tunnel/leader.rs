@@ -20,6 +20,7 @@ use super::wire::{TunnelRequest, TunnelResponse};
 use super::{SERVICE, declared_queue};
 use crate::end::local::{FOREIGN_BLOCK_TEXT, LocalConnection};
 use crate::end::{ConnectContext, Event, LinkError, OPEN_TIMEOUT};
+use crate::memory::{MemoryShare, Pool};
 
 /// How often a waiting batch checks whether flow control lets it be published.
 const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -90,7 +91,13 @@ impl ServedEnd<'_> {
     /// Executes requests and forwards events until `Close`, and then waits for the last commit.
     async fn run(&mut self) -> Result<(), LinkError> {
         let mut events = Vec::new();
+        let mut memory = MemoryShare::new(Pool::Menzil);
         while self.execute_requests().await?.is_continue() {
+            let sizes = self
+                .batch
+                .iter()
+                .map(|message| message.borrowed().total_bytes());
+            memory.set_bytes(sizes.sum::<u64>() + self.connection.input_bytes());
             let is_waiting = !self.batch.is_empty();
             let should_read = !is_waiting || !self.connection.is_input_full();
             let has_output_capacity = !self.connection.is_output_full();

@@ -85,6 +85,10 @@ impl FramedStream {
         self.peek_frame().is_some()
     }
 
+    pub(super) fn input_bytes(&self) -> u64 {
+        self.input.len() as u64
+    }
+
     /// Decodes the next frame, if it has arrived.
     pub(super) fn take_frame<T>(
         &mut self,
@@ -96,7 +100,7 @@ impl FramedStream {
         let item = decode(frame);
         let length = frame.len();
         self.input.advance(LENGTH_BYTES + length);
-        if length > BUFFER_BYTES {
+        if length > READ_BYTES && self.input.len() < length {
             // Copy the remaining input, to free the buffer that the large frame needed.
             self.input = BytesMut::from(&*self.input);
         }
@@ -126,7 +130,7 @@ impl FramedStream {
             }
             self.writer.flush().await?;
             self.output.clear();
-            self.output.shrink_to(2 * BUFFER_BYTES);
+            self.output.shrink_to(2 * READ_BYTES);
             self.written_bytes = 0;
             Ok(())
         };

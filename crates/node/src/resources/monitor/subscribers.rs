@@ -56,7 +56,8 @@ fn divide_credit(node: &Node, change: CreditChange) {
     let watermark = node.alarms.usage().memory_limit;
     let mut applied_reduction = memory.credit_reduction_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
-    let connections = node.connections.lock().len().max(1) as u64;
+    let in_process = memory.in_process_sessions.load(Relaxed);
+    let connections = (node.connections.lock().len() as u64 + in_process).max(1);
     let share_bytes = (watermark / 8 / connections).max(CREDIT_BYTES_MIN);
 
     // Round down to a power of two, so that the credit changes rarely. Every change visits all

@@ -20,6 +20,7 @@ use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
 use crate::resources::alarms::{Alarm, ResourceUsage, THROTTLE_BYTES_PER_TICK, Watermarks};
+use crate::resources::link_memory;
 
 /// Takes a reading, and updates the throttling and the alarms.
 fn check(watermarks: &mut Watermarks, node: &Node) {
@@ -33,6 +34,8 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
 /// One measurement of memory use and free disk space.
 struct Reading {
     usage: ResourceUsage,
+    /// The memory use at which the alarm begins: the watermark, plus what links may add to it.
+    alarm_bytes: u64,
     is_disk_free_known: bool,
     /// The memory that a running checkpoint may use. It is freed soon, so it raises no alarm.
     checkpoint_bytes: u64,
@@ -67,6 +70,7 @@ fn refresh_total_memory(watermarks: &mut Watermarks, node: &Node) {
 fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     let memory_total = watermarks.memory_total;
     let memory_limit = watermarks.memory.bytes(memory_total);
+    let alarm_bytes = memory_limit + link_memory::exempt_bytes(memory_limit, memory_total);
     let disk_free_limit = watermarks.disk.bytes(memory_total);
 
     if let Some(cluster) = &node.cluster {
@@ -74,13 +78,13 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
         watermarks.trimmer.observe_terms(sum);
     }
     // The heap is trimmed while memory use is above the level at which throttling would end.
-    let trim_above_bytes = memory_limit - Margins::for_memory(memory_limit).normal;
-    let alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
+    let trim_above_bytes = alarm_bytes - Margins::for_memory(memory_limit).normal;
+    let new_alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(alarm_bytes);
     let is_checkpointing = || node.alarms.is_checkpointing.load(Ordering::Relaxed);
     let was_checkpointing = is_checkpointing();
     let memory_used = watermarks
         .trimmer
-        .trim_and_measure(trim_above_bytes, alarm_bytes);
+        .trim_and_measure(trim_above_bytes, new_alarm_bytes);
     let checkpoint_bytes = if was_checkpointing || is_checkpointing() {
         node.alarms.checkpoint_bytes.load(Ordering::Relaxed)
     } else {
@@ -96,6 +100,7 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
             disk_free: disk_free.unwrap_or_default(),
             disk_free_limit,
         },
+        alarm_bytes,
         is_disk_free_known: disk_free.is_some(),
         checkpoint_bytes,
     }
@@ -127,7 +132,7 @@ fn update_throttling(node: &Node, reading: &Reading) {
         // The system does not report the memory use.
         0 => Stage::Normal,
         used => Margins::for_memory(usage.memory_limit)
-            .stage(usage.memory_limit.saturating_sub(used), previous.memory),
+            .stage(reading.alarm_bytes.saturating_sub(used), previous.memory),
     };
     let pressure = Pressure {
         disk: disk_stage(node, reading, previous.disk),
@@ -157,7 +162,7 @@ fn update_watermark_alarms(node: &Node, reading: &Reading) {
     let was_memory_high = node.alarms.is_raised(Alarm::Memory);
     let memory = AlarmUpdate {
         alarm: Alarm::Memory,
-        is_raised: reading.is_memory_above(usage.memory_limit, was_memory_high),
+        is_raised: reading.is_memory_above(reading.alarm_bytes, was_memory_high),
         fields: &[
             ("memory_used", &usage.memory_used),
             ("limit", &usage.memory_limit),
@@ -324,6 +329,7 @@ mod tests {
                 memory_used,
                 ..ResourceUsage::default()
             },
+            alarm_bytes: 300,
             is_disk_free_known: false,
             checkpoint_bytes,
         };
