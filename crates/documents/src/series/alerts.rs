@@ -17,6 +17,7 @@ mod definition;
 mod evaluation;
 mod neighbours;
 mod query;
+mod renaming;
 mod restore;
 mod run;
 mod silence;
@@ -29,6 +30,7 @@ pub use self::copy::{AlertPage, AlertPosition};
 pub use self::definition::{Condition, Definition};
 pub(super) use self::evaluation::{Evaluator, Source};
 pub use self::query::{Change, Changes, Excursion, Selection};
+pub use self::renaming::Reader;
 pub use self::silence::Coverage;
 pub use self::state::{AlertState, AlertVersion};
 pub use self::uncounted::RecentArrivals;
@@ -69,11 +71,11 @@ impl Series<'_> {
                 let revision = alerts.revision;
                 let mut runs = tables.open_runs()?;
                 runs.retain(|run| {
-                    // A silent device of another rule may now belong to this one.
-                    let needs_review = !run.is_excursion
-                        && run.condition.silence_ms().is_some()
-                        && changed.iter().any(|(number, _)| *number == run.definition);
-                    needs_review || !alerts.applies(run.definition, &run.topic)
+                    let old = changed.iter().find(|(number, _)| *number == run.definition);
+                    let is_outdated = old
+                        .zip(alerts.definition(run.definition))
+                        .is_some_and(|((_, old), new)| renaming::is_outdated(run, old, new));
+                    is_outdated || !alerts.applies(run.definition, &run.topic)
                 });
                 for run in &mut runs {
                     run.withdraw(now, &mut alerts);

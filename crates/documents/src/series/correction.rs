@@ -158,7 +158,7 @@ impl Correction {
     }
 
     /// Removes the rows that the collection no longer had after this correction, and those whose
-    /// series an alert then lacked.
+    /// series an alert may then have lacked.
     pub(super) fn remove_deleted(&self, rows: &mut Vec<Row>) -> Result<(), Error> {
         rows.retain(|row| row.id > self.position.deleted_id);
         if let Action::DeleteDocuments(selection) = &self.action {
@@ -170,7 +170,6 @@ impl Correction {
             });
         }
         if let Action::DeleteSeries(selection) = &self.action
-            && selection.from.or(selection.to).is_none()
             && let Some(state) = &self.position.series
             && let Some(alerts) = state.alerts()
             && (selection.field.is_none()
@@ -178,9 +177,12 @@ impl Correction {
         {
             let selector = selection.parse()?;
             let field = selection.field.as_deref().unwrap_or_default();
+            let Bounds { first, last } = selection.times();
             rows.retain(|row| {
+                let time = || readings::visit(row, state, &mut String::new(), &mut |_, _| {});
                 row.id > state.counted_id
                     || !selector.has_series(&readings::topic(row, state), field)
+                    || !(first..=last).contains(&time())
             });
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Alerts on readings against a model, while readings arrive in any order and alerts are copied.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_documents::document::{Row, Source};
@@ -52,8 +52,7 @@ impl Collection {
             message_filter: None,
             has_routing_keys: false,
             other_exchanges: BTreeMap::new(),
-            naming: String::new(),
-            field_options: BTreeSet::new(),
+            readers: Vec::new(),
         };
         collection.series().configure(&settings()).unwrap();
         collection
@@ -605,4 +604,39 @@ fn a_silence_starts_although_old_documents_are_uncounted(store: &Store) {
         .review_alerts(coverage, Some(&recent), 0, coverage.to)
         .unwrap();
     assert_eq!(collection.outlines(), [("t/1".to_owned(), NOW, None, None)]);
+}
+
+test_on_both_sinks!(a_slow_clock_fires_and_a_delayed_reading_does_not);
+fn a_slow_clock_fires_and_a_delayed_reading_does_not(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    collection.append(NOW, &[(2, NOW, 12)]);
+    for minute in 0..8 {
+        collection.append(NOW + minute * MINUTE, &[(1, NOW + minute * 60, 12)]);
+    }
+    collection.append(NOW + 60 * MINUTE, &[(2, NOW + MINUTE, 12)]);
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), NOW, None, Some(12.0))]
+    );
+}
+
+test_on_both_sinks!(a_long_backlog_does_not_end_a_later_excursion);
+fn a_long_backlog_does_not_end_a_later_excursion(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+    collection.append(NOW, &[(1, NOW, 12), (2, NOW, 12), (3, NOW, 12)]);
+    for minute in 1..30 {
+        let step = 10 * minute * MINUTE;
+        // The third device ends its backlog, and continues with a clock that is behind.
+        let behind = START + step.min(100 * MINUTE) + minute * MINUTE;
+        collection.append(
+            NOW + minute * MINUTE,
+            &[(1, START + step, 4), (2, NOW - step, 4), (3, behind, 4)],
+        );
+    }
+    let firing: Vec<_> = collection
+        .outlines()
+        .iter()
+        .map(|one| one.2.is_none())
+        .collect();
+    assert_eq!(firing, [true, true, false]);
 }

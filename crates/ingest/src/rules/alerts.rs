@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_core::Topology;
-use menzil_documents::series::alerts::{Condition, Definition};
+use menzil_documents::series::alerts::{Condition, Definition, Reader};
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -66,15 +66,6 @@ impl Rules {
             };
             let unshared = self.scope(rule, rule.config.topic.is_some(), Routes::new());
             let scope = scopes.get(rule.config.name()).unwrap_or(&unshared);
-            // The first rule for the same messages reads them.
-            let reader = self
-                .rules
-                .iter()
-                .find(|own| {
-                    own.exchange() == rule.exchange()
-                        && own.message_filter() == rule.message_filter()
-                })
-                .unwrap_or(rule);
             for alert in alerts {
                 let conditions = [
                     alert
@@ -89,6 +80,10 @@ impl Rules {
                         .map(Condition::Below),
                     alert.silent_seconds.map(Condition::SilentSeconds),
                 ];
+                let limited_field = match alert.silent_seconds {
+                    Some(_) => None,
+                    None => alert.field.as_deref(),
+                };
                 for condition in conditions.into_iter().flatten() {
                     definitions.push(Definition {
                         rule: rule.config.name().to_owned(),
@@ -100,17 +95,34 @@ impl Rules {
                         message_filter: scope.message_filter.clone(),
                         has_routing_keys: rule.config.exchange.is_some(),
                         other_exchanges: scope.other_exchanges.clone(),
-                        naming: reader.naming(),
-                        field_options: alert
-                            .field
-                            .as_ref()
-                            .and_then(|field| reader.field_options(field))
-                            .unwrap_or_default(),
+                        readers: self.readers(rule, limited_field),
                     });
                 }
             }
         }
         definitions
+    }
+
+    /// Returns [`Definition::readers`].
+    fn readers(&self, own: &Rule, field: Option<&str>) -> Vec<Reader> {
+        self.rules
+            .iter()
+            .take_while(|rule| rule.config.name() != own.config.name())
+            .filter(|rule| {
+                rule.shapes_documents()
+                    && rule.exchange() == own.exchange()
+                    && may_overlap(&rule.message_filter(), &own.message_filter())
+            })
+            .chain([own])
+            .map(|rule| Reader {
+                filter: rule.message_filter(),
+                exchange: rule.exchange(),
+                naming: rule.naming(),
+                field_options: field
+                    .and_then(|field| rule.field_options(field))
+                    .unwrap_or_default(),
+            })
+            .collect()
     }
 
     fn scope(&self, rule: &Rule, has_filter: bool, other_exchanges: Routes) -> AlertScope {
@@ -154,12 +166,9 @@ impl Rules {
 }
 
 impl Rule {
-    /// Returns [`Definition::naming`]. A topic filter is left out, because it selects series exactly.
-    fn naming(&self) -> String {
-        let binding = self
-            .exchange()
-            .map(|exchange| (exchange, self.message_filter()));
-        let device = self.device_field().map(|field| {
+    /// Returns [`Reader::naming`].
+    fn naming(&self) -> Option<String> {
+        self.device_field().map(|field| {
             let is_level = self
                 .reading_rule()
                 .level_names
@@ -170,8 +179,8 @@ impl Rule {
                 self.splitting(),
                 is_level.then_some(&self.config.topic_levels)
             ])
-        });
-        json!([binding, device]).to_string()
+            .to_string()
+        })
     }
 
     fn field_options(&self, field: &str) -> Option<BTreeSet<String>> {
@@ -244,6 +253,14 @@ fn add_routes(topology: &Topology, target: &str, mut routes: Routes) -> Option<R
         }
     }
     Some(routes)
+}
+
+fn may_overlap(filter: &str, other: &str) -> bool {
+    filter
+        .split('/')
+        .zip(other.split('/'))
+        .take_while(|(a, b)| *a != "#" && *b != "#")
+        .all(|(a, b)| a == b || a == "+" || b == "+")
 }
 
 fn compares_keys(exchange: &ExchangeDefinition) -> bool {

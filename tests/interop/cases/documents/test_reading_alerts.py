@@ -113,17 +113,62 @@ def test_a_rule_that_no_longer_reads_a_series_ends_its_alert(node, receiver, cha
     receiver.wait(f"{COLLECTION}:warm:cold/a", "resolved")
 
 
-def test_the_old_name_of_a_device_is_not_silent(node):
+def firing_topics(api, alert):
+    return [topic for topic, _, end, _ in excursions(api, alert) if end is None]
+
+
+def test_a_renamed_device_is_silent_until_it_reports_under_its_new_name(node, sink):
+    def report(topic, number):
+        send(own, [(topic, json.dumps({"id": number, "name": f"n{number}", "celsius": 4}).encode())])
+        documents(api)
+
     alerts = [DEAD | {"silent_seconds": 1}]
-    own = start(node, alerts=alerts)
+    own = start(node, sink, alerts=alerts)
     api = own.api()
-    send(own, by_minute("a", [4]))
+    report("cold/a", 7)
     until(lambda: excursions(api, "dead"))
+    report("cold/b", 9)
     api.put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "id"})
-    until(lambda: excursions(api, "dead")[0][2])
-    send(own, [("cold/a", b'{"id": 7, "celsius": 4}')])
-    until(lambda: excursions(api, "dead", topic="cold/a/7"))
-    assert len(excursions(api, "dead")) == 2
+    report("cold/a", 7)
+    report("cold/a", 8)
+    until(lambda: firing_topics(api, "dead") == ["cold/a/7", "cold/a/8", "cold/b"])
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "name"})
+    report("cold/a", 7)
+    until(lambda: firing_topics(api, "dead") == ["cold/a/8", "cold/a/n7", "cold/b"])
+    assert len(excursions(api, "dead")) == 5
+
+
+def test_a_new_binding_key_withdraws_only_the_devices_that_it_excludes(node):
+    rule = {"topic": None, "exchange": "amq.topic", "alerts": [WARM, DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule, binding_key="cold.*")
+    api = own.api()
+    send(own, by_minute("a", [12, 12]) + by_minute("b", [12, 12]))
+    until(lambda: len(excursions(api, "dead")) == 2)
+    api.put("ingest-rules/%2F/readings", RULE | rule | {"binding_key": "*.b"})
+    until(lambda: firing_topics(api, "dead") == firing_topics(api, "warm") == ["cold.b"])
+
+
+def test_an_overlapping_rule_withdraws_only_the_devices_that_it_renames(node):
+    own = start(node, time_field=None, alerts=[WARM | {"for_seconds": 0}])
+    api = own.api()
+    send(own, by_minute("a", [12]) + by_minute("b", [12]))
+    assert len(excursions(api)) == 2
+    api.put("ingest-rules/%2F/other", RULE | {"topic": "+/a", "device_field": "id", "alerts": []})
+    until(lambda: firing_topics(api, "warm") == ["cold/b"])
+
+
+def test_a_restore_has_a_deleted_series_that_a_repeat_brought_back(node, tmp_path):
+    own = start(node, drop_repeats=True)
+    send(own, by_minute("a", [4]))
+    documents(own.api())
+    with following(own, tmp_path / "backup") as backup:
+        correct(own.api(), DELETE_SERIES, {"topic": "cold/a", "from": 0})
+        send(own, by_minute("a", [4]) * 2)
+        documents(own.api())
+        own.stop()
+        backup.wait(120)
+    restore(own, tmp_path / "backup", "restored")
+    assert [one["count"] for one in own.api().get(AT, field="celsius", step="1d")] == [1]
 
 
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::series::summary::Reading;
 
-/// Late readings count as a backlog for this long at most, and for this many uploads.
+/// Unless they make progress, late readings count as a backlog for this long and this many uploads.
 const BACKLOG_MS_MAX: i64 = 300_000;
-const BACKLOG_UPLOADS_MAX: u8 = 2;
+const BACKLOG_UPLOADS_MAX: u32 = 2;
+/// A fast clock that was set back also makes progress, so that counts only for this long.
+const PROGRESS_MS_MAX: i64 = 6 * 3_600_000;
 /// Readings that arrive within this time are one upload.
 const UPLOAD_MS: i64 = 1000;
 
@@ -39,7 +41,17 @@ pub(super) struct Backlog {
     time_max: i64,
     first_upload: i64,
     last_upload: i64,
-    uploads: u8,
+    /// The time of the first reading in the last upload.
+    #[serde(default)]
+    upload_time: i64,
+    /// For how long after the first upload the backlog is known to have made progress.
+    #[serde(default)]
+    progress_ms: i64,
+    /// The number of uploads from then on.
+    uploads: u32,
+    /// Those of them that moved quickly forward in time, minus those that moved quickly back.
+    #[serde(default)]
+    direction: i64,
 }
 
 impl Clock {
@@ -58,7 +70,10 @@ impl Backlog {
             time_max: first.time,
             first_upload: arrival,
             last_upload: arrival,
+            upload_time: first.time,
+            progress_ms: 0,
             uploads: 1,
+            direction: 0,
         }
     }
 
@@ -67,9 +82,32 @@ impl Backlog {
         self.time_max = self.time_max.max(time);
         self.first_upload = self.first_upload.min(arrival);
         if (arrival - self.last_upload).abs() >= UPLOAD_MS {
-            self.last_upload = arrival;
-            self.uploads = self.uploads.saturating_add(1);
+            self.add_upload(time, arrival);
         }
+    }
+
+    /// A backlog makes progress if its uploads move quickly, and mostly in one direction.
+    fn add_upload(&mut self, time: i64, arrival: i64) {
+        let step = time - self.upload_time;
+        if step.abs() > 2 * (arrival - self.last_upload) {
+            self.direction += step.signum();
+        }
+        let makes_progress = 3 * self.direction.abs() >= 2 * i64::from(self.uploads);
+        self.upload_time = time;
+        self.last_upload = arrival;
+        self.uploads = self.uploads.saturating_add(1);
+
+        let elapsed = arrival - self.first_upload;
+        if makes_progress && self.needs_progress() && elapsed < PROGRESS_MS_MAX {
+            self.progress_ms = elapsed;
+            self.uploads = 1;
+            self.direction = 0;
+        }
+    }
+
+    fn needs_progress(&self) -> bool {
+        self.uploads > BACKLOG_UPLOADS_MAX
+            && self.last_upload - self.first_upload - self.progress_ms >= BACKLOG_MS_MAX
     }
 
     /// Whether the times advance too slowly for a device that is catching up.
@@ -82,7 +120,7 @@ impl Backlog {
         let elapsed = self.last_upload - self.first_upload;
         let keeps_sending = self.uploads > BACKLOG_UPLOADS_MAX;
         if !self.is_slow() {
-            return keeps_sending && elapsed >= BACKLOG_MS_MAX;
+            return self.needs_progress();
         }
         // Half of `for_seconds` passes before the readings can form an excursion in the past.
         let wait = (for_seconds.cast_signed() * 500).clamp(SLOW_WAIT_MS_MIN, SLOW_WAIT_MS_MAX);

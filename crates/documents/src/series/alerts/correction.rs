@@ -74,8 +74,9 @@ impl Tables<'_> {
                     .definitions
                     .iter()
                     .find(|(number, _)| *number == run.definition);
-                let is_excursion =
-                    definition.map_or(run.is_excursion, |(_, own)| span.lasts(own.for_seconds));
+                let is_excursion = definition.map_or(run.is_excursion, |(_, own)| {
+                    span.lasts(own.for_seconds) || run.lasts_by_arrival(&span, own.for_seconds)
+                });
                 run.is_approximate |= lookup.is_incomplete;
                 run.update(span, is_excursion, alerts);
             } else {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::renaming::Reader;
 use crate::document::{Row, filter_matches, key_matches, leaves};
 
 /// One condition of an ingest rule's alert. An alert with two limits has two definitions.
@@ -28,13 +29,9 @@ pub struct Definition {
     /// The exchanges that only other rules name, each with filters for the messages that it can
     /// pass on to this rule's exchange.
     pub other_exchanges: BTreeMap<String, BTreeSet<String>>,
-    /// The rule's options that name its devices. Earlier names are forgotten if they change.
+    /// The rules that can read its messages, in the order of precedence. The last is its own.
     #[serde(default)]
-    pub naming: String,
-    /// The rule's options on which the field's readings can depend. If one is removed, the reading
-    /// that ends an excursion may never come.
-    #[serde(default)]
-    pub field_options: BTreeSet<String>,
+    pub readers: Vec<Reader>,
 }
 
 /// What raises an alert.
@@ -100,9 +97,6 @@ impl Definition {
             && self.field == earlier.field
             && self.condition == earlier.condition
             && self.for_seconds == earlier.for_seconds
-            && self.naming == earlier.naming
-            && (self.condition.silence_ms().is_some()
-                || self.field_options.is_superset(&earlier.field_options))
     }
 }
 

@@ -358,6 +358,9 @@ impl<'a> Check<'a> {
 
         let revision = alerts.revision;
         for (index, span) in spans.into_iter().enumerate() {
+            let previous = continued
+                .get(&index)
+                .map_or(span.first, |run| run.span.last);
             let mut run = continued.remove(&index).unwrap_or_else(|| {
                 Run::new(
                     self.number,
@@ -368,7 +371,11 @@ impl<'a> Check<'a> {
                 )
             });
             let remains_excursion = run.is_excursion && span.includes(&run.span);
-            run.update(span, remains_excursion || span.lasts(seconds), alerts);
+            let lasts = remains_excursion || span.lasts(seconds);
+            run.record_pauses(previous, &span, &self.series.readings);
+            let has_slow_clock = !lasts && run.lasts_by_arrival(&span, seconds);
+            run.update(span, lasts || has_slow_clock, alerts);
+            run.is_approximate |= has_slow_clock;
             run.is_approximate |= lookup.is_incomplete && run.revision > revision;
             runs.push(run);
         }

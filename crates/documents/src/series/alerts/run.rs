@@ -30,6 +30,9 @@ pub(super) struct Run {
     pub(super) raised: u64,
     pub(super) resolved: u64,
     pub(super) revision: u64,
+    /// The longest time between the arrivals of two of its readings.
+    #[serde(default)]
+    pause_ms_max: i64,
     /// The documents of the span that have been deleted, until it is corrected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) deleted_ids: Vec<i64>,
@@ -78,6 +81,7 @@ impl Run {
             raised: 0,
             resolved: 0,
             revision: id,
+            pause_ms_max: 0,
             deleted_ids: Vec::new(),
             clock: None,
         }
@@ -85,6 +89,33 @@ impl Run {
 
     pub(super) fn is_firing(&self) -> bool {
         self.is_excursion && self.span.end.is_none()
+    }
+
+    /// Records the pauses between `previous` and the end of `span`. The new readings must be sorted.
+    pub(super) fn record_pauses(
+        &mut self,
+        mut previous: Reading,
+        span: &Span,
+        readings: &[Reading],
+    ) {
+        let from = readings.partition_point(|own| !own.supersedes(previous));
+        let added = readings
+            .iter()
+            .skip(from)
+            .take_while(|own| span.last.supersedes(**own));
+        for &reading in added.chain([&span.last]) {
+            self.pause_ms_max = self.pause_ms_max.max((reading.id - previous.id) / 1000);
+            previous = reading;
+        }
+    }
+
+    /// Whether readings have arrived for `seconds` from a clock that runs at less than half speed.
+    /// The longest pause is left out, because the device may have been offline.
+    pub(super) fn lasts_by_arrival(&self, span: &Span, seconds: u64) -> bool {
+        let elapsed = (span.last.id - span.first.id) / 1000 - self.pause_ms_max;
+        elapsed / 1000 >= seconds.cast_signed()
+            && elapsed > 2 * (span.last.time - span.times().0)
+            && span.end.is_none_or(|end| end.id > span.last.id)
     }
 
     /// Sets the span, and adds to the feed whatever a receiver must learn of that.

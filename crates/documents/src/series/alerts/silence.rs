@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
+use super::renaming::forgotten_topics;
 use super::run::{Run, Span};
 use super::state::AlertState;
 use super::table::sql_list;
@@ -23,7 +24,7 @@ use crate::sink::transaction::Record;
 const CLOCK_TOLERANCE_MS: i64 = 10 * ID_AHEAD_MS_MAX;
 
 /// The number of documents whose origin one statement reads.
-const DOCUMENTS_PER_SELECT: usize = 4096;
+pub(super) const DOCUMENTS_PER_SELECT: usize = 4096;
 
 /// A time in which the broker accepted readings, all of which are now stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,7 @@ pub(super) fn end_runs(
             Ok(())
         })?;
 
-    for run in runs {
+    for run in &mut *runs {
         let uncounted = recent.and_then(|recent| recent.topics.get(&run.topic));
         let fields = arrivals
             .get(&run.topic)
@@ -111,6 +112,31 @@ pub(super) fn end_runs(
         } else if run.condition.silence_ms().is_some() && last.id > run.span.first.id {
             let time = last.time.max(run.span.first.time);
             run.end_with(to_reading(Arrival { time, ..last }), alerts);
+        }
+    }
+    withdraw_forgotten(tables, alerts, runs, recent, now)
+}
+
+fn withdraw_forgotten(
+    tables: &mut Tables<'_>,
+    alerts: &mut AlertState,
+    runs: &mut [Run],
+    recent: Option<&RecentArrivals>,
+    now: i64,
+) -> Result<(), Error> {
+    for (number, definition) in alerts.definitions.clone() {
+        let is_silence = |run: &Run| {
+            run.definition == number && run.is_firing() && run.condition.silence_ms().is_some()
+        };
+        let devices = runs
+            .iter()
+            .filter(|run| is_silence(run))
+            .map(|run| (run.topic.as_str(), run.span.first.id));
+        let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, devices)?;
+        for run in &mut *runs {
+            if is_silence(run) && forgotten.contains(&run.topic) {
+                run.withdraw(now, alerts);
+            }
         }
     }
     Ok(())
@@ -145,16 +171,18 @@ fn start_silences(
         // This covers the devices that are new or silent now.
         next_due = next_due.min(coverage.to + length);
         let mut silent = Vec::new();
-        for (topic, arrivals) in last_arrivals(tables, recent, |topic, field| {
-            definition.selects_field(field) && definition.selects_topic(topic)
-        })? {
-            if known.contains(&(number, topic.as_str())) {
-                continue;
-            }
+        let mut devices = last_arrivals(tables, recent, |topic, field| {
+            definition.selects_field(field)
+                && definition.selects_topic(topic)
+                && !known.contains(&(number, topic))
+        })?;
+        let last_ids = devices
+            .iter()
+            .filter_map(|(topic, arrivals)| Some((topic.as_str(), arrivals.iter().max()?.id)));
+        let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, last_ids)?;
+        devices.retain(|topic, _| !forgotten.contains(topic));
+        for (topic, arrivals) in devices {
             let mut last = arrivals.iter().copied().max().unwrap_or_default();
-            if alerts.renamed_ids.get(&definition.rule) >= Some(&last.id.cast_unsigned()) {
-                continue;
-            }
             last = last.max(Arrival::from_id(unread_id.cast_signed()));
             if last.time > now + CLOCK_TOLERANCE_MS {
                 // The clock has been set back since, which takes a restart or a new leader.
@@ -217,7 +245,7 @@ fn documents_of_other_rules(
 }
 
 /// Returns the last arrivals of each topic's selected series.
-fn last_arrivals(
+pub(super) fn last_arrivals(
     tables: &mut Tables<'_>,
     recent: Option<&RecentArrivals>,
     is_selected: impl Fn(&str, &str) -> bool,

@@ -4,12 +4,12 @@
 //! received from elsewhere begins a new epoch with its first own change. So two copies with the
 //! same epoch and revision have the same runs.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
+use super::renaming::NamingHistory;
 use super::uptime::Uptime;
 
 /// The epoch of a copy that matches no other.
@@ -25,9 +25,8 @@ pub struct AlertState {
     /// The `checked_id` at the last change of the definitions. A repair evaluates from here.
     #[serde(default)]
     pub(super) defined_id: u64,
-    /// The rules that have renamed their devices, each with the last document before that change.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) renamed_ids: BTreeMap<String, u64>,
+    #[serde(default)]
+    pub(super) namings: NamingHistory,
     /// The highest revision. The ids of runs and the numbers of definitions are revisions too.
     pub(super) revision: u64,
     /// The position of the last change in the feed.
@@ -150,26 +149,22 @@ impl AlertState {
         self.next_revision();
         self.defined_id = self.checked_id;
         let earlier = std::mem::take(&mut self.definitions);
-        self.renamed_ids
-            .retain(|rule, _| definitions.iter().any(|own| own.rule == *rule));
+        self.namings.record(&earlier, definitions, self.checked_id);
         for definition in definitions {
-            if earlier
-                .iter()
-                .any(|(_, old)| old.rule == definition.rule && old.naming != definition.naming)
-            {
-                self.renamed_ids
-                    .insert(definition.rule.clone(), self.checked_id);
-            }
             let continued = earlier.iter().find(|(_, old)| definition.continues(old));
             let number = continued.map_or_else(|| self.next_revision(), |(number, _)| *number);
             self.definitions.push((number, definition.clone()));
         }
     }
 
+    pub(super) fn definition(&self, number: u64) -> Option<&Definition> {
+        let (_, definition) = self.definitions.iter().find(|(own, _)| *own == number)?;
+        Some(definition)
+    }
+
     /// Whether the definition with this number exists and selects the topic.
     pub(super) fn applies(&self, number: u64, topic: &str) -> bool {
-        self.definitions
-            .iter()
-            .any(|(own, definition)| *own == number && definition.selects_topic(topic))
+        self.definition(number)
+            .is_some_and(|own| own.selects_topic(topic))
     }
 }
