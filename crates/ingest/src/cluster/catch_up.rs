@@ -93,20 +93,26 @@ impl Leader {
             }
         })?;
 
-        let Reports {
-            mut others,
-            answered,
-        } = self.collect_reports(backlog, &local, settled_sequence)?;
-        self.check_rollups(copies, &local, &others, &answered, has_series)?;
-        local = self.align(copies, backlog, &local, &mut others)?;
-        local = self.pull_latest_messages(copies, local, &others)?;
+        let reports = self.collect_reports(backlog, &local, settled_sequence)?;
+        let check_rollups = |local: &CopyState, is_kept: &dyn Fn(NodeId) -> bool| {
+            self.check_rollups(copies, local, &reports, is_kept, has_series)
+        };
+        check_rollups(&local, &|_| true)?;
+        let mut others = reports.others.clone();
+        local = self.align(copies, backlog, &local, &mut others, &|kept| {
+            check_rollups(&local, &|node| kept.contains(&node))
+        })?;
+        local = self.pull_latest_messages(copies, local, &others, &|local| {
+            check_rollups(local, &|node| includes(&others, node))
+        })?;
         let sources = self.without_conflicts(copies, &local, &others)?;
         let most_advanced = sources.iter().max_by_key(|(_, copy)| copy.rank());
         if let Some((from, most_advanced)) = most_advanced {
             local = self.pull_rows(copies, local, *from, most_advanced)?;
         }
-        // The copy with the rollups may have been emptied or left out since the first check.
-        self.check_rollups(copies, &local, &sources, &answered, has_series)?;
+        // Once the collection is open, the links empty the copies that were left out.
+        let local_id = self.cluster()?.local_id();
+        check_rollups(&local, &|node| node == local_id || includes(&sources, node))?;
         self.pull_series(
             copies,
             &local.name,
@@ -176,7 +182,7 @@ impl Leader {
         let members = self.members().ok_or_else(not_leader)?;
         // The rows that a member once had are unknown if it has not answered, or is still fetching
         // them. An emptied copy gets its cursor with the last page of rows. The fetch also covers
-        // the series, and so never ends on a member that has no space for them.
+        // the series, and so can last on a member that has no space for them.
         let is_unknown = |id: NodeId| {
             if id == local_id {
                 return is_fetching && local.cursor.sequence == 0;
@@ -204,59 +210,82 @@ impl Leader {
         }
     }
 
-    /// Fails if only an absent node may have the rollups of expired documents. A majority had them,
-    /// but a node that is fetching gets them back only after its rows.
+    /// Fails if the copies that are kept may lack rollups of expired documents, which another node
+    /// has. A majority had them, but a node that is fetching gets them back only after its rows.
     fn check_rollups(
         &self,
         copies: &Copies,
         local: &CopyState,
-        others: &[(NodeId, CopyState)],
-        answered: &[NodeId],
+        reports: &Reports,
+        is_kept: &dyn Fn(NodeId) -> bool,
         has_series: bool,
     ) -> Result<(), Error> {
+        let Reports { others, answered } = reports;
         let cluster = self.cluster()?;
+        let local_id = cluster.local_id();
         let members = self.members().ok_or_else(not_leader)?;
-        let Some(absent) = members.voters.iter().find(|id| !answered.contains(id)) else {
-            return Ok(());
-        };
         let is_fetching = self.is_fetching();
         let database = copies.database(&local.name, local.generation);
         let state = Series::new(&database, &local.name).state()?;
 
         let followers = self.followers.lock();
-        let counted_id = others
+        followers.check_linked(others)?;
+        let counted_on = |node: NodeId| {
+            if node == local_id {
+                return state.as_ref().map(|state| state.counted_id);
+            }
+            followers
+                .counted_ids
+                .get(&node)?
+                .get(&local.generation)
+                .copied()
+        };
+        let mut kept = others
             .iter()
-            .filter_map(|(node, _)| followers.counted_ids.get(node)?.get(&local.generation))
-            .copied()
-            .chain(state.map(|state| state.counted_id))
+            .map(|(node, copy)| (*node, copy))
+            .chain([(local_id, local)])
+            .filter(|(node, _)| is_kept(*node));
+        let counted_id = kept
+            .clone()
+            .filter_map(|(node, _)| counted_on(node))
             .max()
             .or_else(|| has_series.then_some(0));
-        let has_gap = others
-            .iter()
-            .map(|(_, copy)| copy)
-            .chain([local])
-            .any(|copy| counted_id.is_some_and(|id| id < copy.first_id.saturating_sub(1)));
-        let is_unknown = |id: NodeId| {
+        let has_gap =
+            kept.any(|(_, copy)| counted_id.is_some_and(|id| id < copy.first_id.saturating_sub(1)));
+        let would_lose_rollups = |id: NodeId| has_series && counted_on(id) > counted_id;
+        let is_unusable = |id: NodeId| {
             !answered.contains(&id)
                 || followers.fetching_members.contains(&id)
-                || (id == cluster.local_id() && is_fetching)
+                || (id == local_id && is_fetching)
+                || would_lose_rollups(id)
         };
-        if has_gap && !followers.is_open(local) && members.has_quorum(is_unknown) {
+        if !has_gap || followers.is_open(local) || !members.has_quorum(is_unusable) {
+            return Ok(());
+        }
+        if let Some(absent) = members.voters.iter().find(|id| !answered.contains(id)) {
             return Err(Error::Unavailable(format!(
                 "the reachable nodes may lack rollups of this collection: start node {}",
                 node_name(cluster, *absent)
+            )));
+        }
+        if let Some(node) = answered.iter().find(|id| would_lose_rollups(**id)) {
+            return Err(Error::Unavailable(format!(
+                "the copy on node {} must be replaced, but no other has its old rollups: to give \
+                 them up, turn the rule's series off until the collection answers",
+                node_name(cluster, *node)
             )));
         }
         Ok(())
     }
 
     /// Continues a new leader's copy from the one with the most messages, which need not have the
-    /// most rows. If the two conflict, this node's is emptied first.
+    /// most rows. If the two conflict, this node's is emptied first, unless `before_emptying` fails.
     fn pull_latest_messages(
         &self,
         copies: &Copies,
         mut local: CopyState,
         others: &[(NodeId, CopyState)],
+        before_emptying: &dyn Fn(&CopyState) -> Result<(), Error>,
     ) -> Result<CopyState, Error> {
         let order = |copy: &CopyState| (copy.cursor.sequence, term_of(copy));
         let Some((from, latest)) = others.iter().max_by_key(|(_, copy)| order(copy)) else {
@@ -266,6 +295,7 @@ impl Leader {
             return Ok(local);
         }
         if self.conflicts_with(copies, &local, *from, latest)? {
+            before_emptying(&local)?;
             self.empty_own_copy(copies, &local)?;
             local = copies.open(&local.name, local.generation)?;
         }
@@ -328,6 +358,10 @@ impl Leader {
         }
         Ok(local)
     }
+}
+
+fn includes(copies: &[(NodeId, CopyState)], node: NodeId) -> bool {
+    copies.iter().any(|(id, _)| *id == node)
 }
 
 /// Returns the sequence at which a copy certainly has every settled row. `settled_sequence` is 0 if

@@ -141,10 +141,7 @@ fn adopt(
     }
     let correction = wanted.map(|run| &run.correction);
     if let Some(correction) = correction
-        && correction.previous == seen
-        && !is_running(own.as_ref())
-        && local.position == local.cursor.last_id
-        && correction.applies_at(&series.progress()?)
+        && can_apply(series, &local, own.as_ref(), correction)?
     {
         return series.store_correction(&Run::new(correction.clone()));
     }
@@ -161,6 +158,19 @@ fn adopt(
     copies.remove(name, generation)?;
     copies.open(name, generation)?;
     wanted.map_or(Ok(()), |run| series.store_correction(&run.to_finished()))
+}
+
+/// Whether a copy whose last correction is `own` is at the position of `correction`.
+fn can_apply(
+    series: Series<'_>,
+    local: &CopyState,
+    own: Option<&Run>,
+    correction: &Correction,
+) -> Result<bool, Error> {
+    Ok(correction.previous == id_of(own)
+        && !is_running(own)
+        && local.position == local.cursor.last_id
+        && correction.applies_at(&series.progress()?))
 }
 
 impl Connection<'_> {
@@ -388,18 +398,22 @@ impl Leader {
     }
 
     /// Aligns a new leader's copy with the most advanced one. Afterwards, `others` has only the
-    /// aligned copies. Returns the new state of the local copy.
+    /// aligned copies. Returns the new state of the local copy. `before_emptying` gets the members
+    /// whose copies are kept, and fails if this node's must not be emptied.
     pub(super) fn align(
         &self,
         copies: &Copies,
         backlog: &BacklogView,
         local: &CopyState,
         others: &mut Vec<(NodeId, CopyState)>,
+        before_emptying: &dyn Fn(&[NodeId]) -> Result<(), Error>,
     ) -> Result<CopyState, Error> {
         let name = &local.name;
         let generation = local.generation;
         let mut own = read(copies, name, generation)?;
-        let state = Series::new(&copies.database(name, generation), name).state()?;
+        let database = copies.database(name, generation);
+        let series = Series::new(&database, name);
+        let state = series.state()?;
         let followers = self.followers.lock();
         followers.check_linked(others)?;
         let is_open = followers.is_open(local);
@@ -420,11 +434,20 @@ impl Leader {
             counted_id: state.map(|state| state.counted_id),
         });
         let wanted = choose_correction(&candidates).cloned();
+        let kept: Vec<_> = others
+            .iter()
+            .map(|(node, _)| *node)
+            .filter(|node| id_of(followers.correction(*node, generation)) == id_of(wanted.as_ref()))
+            .collect();
         drop(followers);
 
         // Once the collection is open, the links align the other copies with this one.
         if !is_open {
             if id_of(own.as_ref()) != id_of(wanted.as_ref()) {
+                match &wanted {
+                    Some(run) if can_apply(series, local, own.as_ref(), &run.correction)? => {}
+                    Some(_) | None => before_emptying(&kept)?,
+                }
                 self.sync()?;
                 adopt(
                     copies,
@@ -437,7 +460,7 @@ impl Leader {
             }
             let deadline = Instant::now() + TIMEOUT;
             while is_running(own.as_ref()) && Instant::now() < deadline {
-                own = take_turn(Series::new(&copies.database(name, generation), name))?;
+                own = take_turn(series)?;
             }
             if is_running(own.as_ref()) || is_running(wanted.as_ref()) {
                 return Err(Error::Unavailable(

@@ -198,6 +198,22 @@ impl Leader {
         })
     }
 
+    /// Whether a majority of the current and of the approved voters has the settled rows and series
+    /// of an open collection.
+    pub(super) fn is_on_majority(&self, generation: Generation) -> bool {
+        let (Ok(cluster), Some(members)) = (self.cluster(), self.members()) else {
+            return false;
+        };
+        let followers = self.followers.lock();
+        let approved = self.leadership.approved_voters().map(Members::from_voters);
+        followers.open_collections.values().any(|opened| {
+            opened.generation == generation
+                && approved.iter().chain([&members]).all(|voters| {
+                    followers.majority_has_settled(voters, cluster.local_id(), opened)
+                })
+        })
+    }
+
     /// Makes the links send the changes of a collection.
     pub(crate) fn notify_changed(&self, name: &CollectionName) {
         let mut followers = self.followers.lock();

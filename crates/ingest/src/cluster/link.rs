@@ -180,7 +180,7 @@ impl<'a> Link<'a> {
                     continue;
                 }
             }
-            if can_finish_fetch && self.series_errors.is_empty() {
+            if can_finish_fetch && self.has_required_series() {
                 self.connection.request_copy_states(&Request::FinishFetch)?;
                 is_fetching = false;
                 self.report_fetching(false);
@@ -191,6 +191,14 @@ impl<'a> Link<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the member has all series, except for rollups that do not fit on its disk and that a
+    /// majority has. It then no longer matters which rollups it has lost.
+    fn has_required_series(&self) -> bool {
+        self.series_errors.keys().all(|generation| {
+            self.series.is_withheld(*generation) && self.leader.is_on_majority(*generation)
+        })
     }
 
     fn check_interval(&self) -> Duration {

@@ -11,7 +11,7 @@
 mod alerts;
 mod space;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use menzil_cluster::{Members, NodeId};
@@ -80,6 +80,8 @@ pub(super) struct Sender {
     transfers: BTreeMap<Generation, Position>,
     /// The version of the member's alerts in its last reply.
     alert_versions: BTreeMap<Generation, AlertVersion>,
+    /// The copies whose last attempt sent the alerts, but found no space for the rollups.
+    withheld: BTreeSet<Generation>,
     /// When the member last reported its disk space.
     space_checked_at: Option<Instant>,
 }
@@ -181,6 +183,11 @@ impl Sender {
         self.transfers.contains_key(&generation)
     }
 
+    /// Whether the last attempt failed only for lack of space for the rollups.
+    pub(super) fn is_withheld(&self, generation: Generation) -> bool {
+        self.withheld.contains(&generation)
+    }
+
     /// Forgets what was sent of a collection, after an error.
     pub(super) fn reset(&mut self, generation: Generation) {
         self.transfers.remove(&generation);
@@ -200,6 +207,7 @@ impl Sender {
         let database = copies.database(name, generation);
         let key = collection_key(name, generation);
         let series = Series::new(&database, name);
+        self.withheld.remove(&generation);
         let (own_alerts, request) = if let Some(position) = self.transfers.remove(&generation) {
             let page = series.read_page(position)?.ok_or_else(not_leader)?;
             if let Some(next) = page.next {
@@ -228,7 +236,10 @@ impl Sender {
             leader.record_sent_alerts(connection.peer, generation, alerts.last_change);
         }
         self.request_space(leader, connection)?;
-        leader.check_member_space(connection.peer, copies, name, generation)?;
+        if let Err(error) = leader.check_member_space(connection.peer, copies, name, generation) {
+            self.withheld.insert(generation);
+            return Err(error);
+        }
         let SeriesReply::State(state, has_more) = connection.request_series(request)? else {
             return Err(malformed());
         };

@@ -216,6 +216,11 @@ def findings(cluster, kind):
     return " ".join(one["text"] for one in cluster.leader().api().get("doctor")["findings"] if one["kind"] == kind)
 
 
+def wait_until_fetched(cluster, node):
+    agreed_contents(cluster)
+    until(lambda: node.name not in findings(cluster, "collection_damage"))
+
+
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_rollups_do_not_fill_the_disk_of_a_member_that_a_majority_needs(small_disk, role):
     with Cluster(2, SMALL_DISK) as cluster:
@@ -239,7 +244,7 @@ def test_a_corrected_collection_fails_over_with_a_member_without_space(small_dis
         first, complete, small = add_small_member(cluster, small_disk)
         publish(cluster, {"c": 3}, "wrong")
         correct(ready(cluster), DELETE, {"topic": "wrong"})
-        until(lambda: small.name in findings(cluster, "collection_damage"))
+        wait_until_fetched(cluster, small)
         until(lambda: small.name in findings(cluster, "series_paused"))
         command = [os.environ["INTEROP_BINARY"], "backup", tmp_path / "backup", "--data-dir", small.data]
         assert "disk space" in subprocess.run(command, capture_output=True, text=True).stderr
@@ -270,3 +275,57 @@ def test_a_hand_over_skips_a_drained_member():
         complete.ctl("move_leader", behind.name)
         until(lambda: "the move was requested" in behind.log)
         assert len(ready(cluster).get(f"{AT}/excursions")["excursions"]) == 1
+
+
+@pytest.mark.parametrize("difference", ["more rows", "fewer messages", "correction"])
+def test_the_last_reachable_copy_of_old_rollups_is_not_emptied(small_disk, difference):
+    with Cluster(2, SMALL_DISK) as cluster:
+        first, complete, small = add_small_member(cluster, small_disk)
+        if difference == "correction":
+            publish(cluster, {"c": 3}, "wrong")
+            correct(ready(cluster), DELETE, {"topic": "wrong"})
+            publish(cluster, {"c": 2})  # No copy can apply the correction again.
+            ready(cluster)
+            wait_until_fetched(cluster, small)
+            first.kill()
+            sql(first, "delete from _corrections")
+        else:
+            before = contents(first)
+            set_rule(cluster, max_documents=2, time_field="ts", split_path="r")
+            for node in complete, small:
+                refuse(node, "readings")
+            publish(cluster, {"r": [{"c": 1}] * 3})
+            until(lambda: contents(first) != before)
+            set_rule(cluster, max_documents=2, time_field="ts")
+            first.kill()
+            for node in complete, small:
+                sql(node, "drop trigger refuse")
+        if difference != "more rows":
+            publish(cluster, {"c": 1})
+        ready(cluster)
+        complete.kill()
+        # The small member is elected. It hands over only to an aligned copy that is behind.
+        first.start()
+        until(lambda: f"rollups of this collection: start node {complete.name}" in first.log + small.log)
+        if difference == "correction":
+            small.ctl("move_leader", first.name)
+            until(lambda: "may lack rollups" in first.log)
+        assert any(rollups(first) or [])
+        complete.start()
+        assert len(ready(cluster).get(AT, field="f0", step="1d")) == 100
+
+
+def test_an_uncounted_first_document_does_not_delay_a_failover(small_disk):
+    with Cluster(2, SMALL_DISK) as cluster:
+        first, complete, small = add_small_member(cluster, small_disk)
+        publish(cluster, {"c": 3}, "wrong")
+        correct(ready(cluster), DELETE, {"topic": "wrong"})
+        wait_until_fetched(cluster, small)
+        set_rule(cluster, time_field="ts", max_age_seconds=1)
+        until(lambda: not agreed_contents(cluster)["readings"])
+        refuse(complete, "readings")
+        publish(cluster, {"c": 1})
+        ready(cluster)
+        first.kill()
+        sql(complete, "drop trigger refuse")
+        assert len(ready(cluster).get(AT, field="f0", step="1d")) == 100
