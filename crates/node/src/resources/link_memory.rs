@@ -24,7 +24,7 @@ pub fn held_bytes() -> u64 {
 /// Returns by how much links may take memory use beyond the watermark without an alarm.
 pub(super) fn exempt_bytes(watermark: u64, memory_total: u64) -> u64 {
     let spare_bytes = memory_total.saturating_sub(watermark);
-    excess_bytes(watermark).min(spare_bytes / 4 * 3)
+    link_bytes(watermark).min(spare_bytes / 4 * 3)
 }
 
 /// Returns the alarm that must not block links. If their own messages cause the memory alarm, only
@@ -34,18 +34,18 @@ pub fn ignored_alarm(node: &Node) -> IgnoredAlarm {
         return IgnoredAlarm::None;
     }
     let usage = node.alarms.usage();
-    let excess_bytes = excess_bytes(usage.memory_limit);
-    if excess_bytes > usage.memory_used.saturating_sub(usage.memory_limit) {
+    let link_bytes = link_bytes(usage.memory_limit);
+    if link_bytes > usage.memory_used.saturating_sub(usage.memory_limit) {
         IgnoredAlarm::Memory
     } else {
         IgnoredAlarm::None
     }
 }
 
-/// Estimates the memory for the messages that exceed an eighth of the watermark.
-fn excess_bytes(watermark: u64) -> u64 {
+/// Estimates the most memory that the held messages use, or returns 0 if none of it is exempt.
+fn link_bytes(watermark: u64) -> u64 {
     if watermark < WATERMARK_BYTES_MIN {
         return 0;
     }
-    COPIES * held_bytes().saturating_sub(watermark / 8)
+    COPIES * held_bytes()
 }

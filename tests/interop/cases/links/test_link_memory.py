@@ -43,6 +43,8 @@ def test_stalled_shovels_take_one_message_each_beyond_their_shared_memory(here):
 def test_stalled_shovels_raise_no_alarm_while_the_machine_has_memory(here):
     names = stall(here, 18, [b"x" * 8_000_000], dest_uri=here.uri)
     until(lambda: here.api.get("nodes")[0]["mem_used"] > 128 << 20)
+    # The watermark itself still applies to backlogs.
+    until(lambda: "growing queues are throttled" in str(here.api.get("doctor")))
     here.declare("healthy")
     here.publish("healthy", [b"1"])
     here.api.delete("policies/%2F/full")

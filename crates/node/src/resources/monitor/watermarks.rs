@@ -35,6 +35,7 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
 struct Reading {
     usage: ResourceUsage,
     /// The memory use at which the alarm begins: the watermark, plus what links may add to it.
+    /// Backlogs are blocked by the watermark alone, so that they cannot use the links' part.
     alarm_bytes: u64,
     is_disk_free_known: bool,
     /// The memory that a running checkpoint may use. It is freed soon, so it raises no alarm.
@@ -78,7 +79,7 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
         watermarks.trimmer.observe_terms(sum);
     }
     // The heap is trimmed while memory use is above the level at which throttling would end.
-    let trim_above_bytes = alarm_bytes - Margins::for_memory(memory_limit).normal;
+    let trim_above_bytes = memory_limit - Margins::for_memory(memory_limit).normal;
     let new_alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(alarm_bytes);
     let is_checkpointing = || node.alarms.is_checkpointing.load(Ordering::Relaxed);
     let was_checkpointing = is_checkpointing();
@@ -132,7 +133,7 @@ fn update_throttling(node: &Node, reading: &Reading) {
         // The system does not report the memory use.
         0 => Stage::Normal,
         used => Margins::for_memory(usage.memory_limit)
-            .stage(reading.alarm_bytes.saturating_sub(used), previous.memory),
+            .stage(usage.memory_limit.saturating_sub(used), previous.memory),
     };
     let pressure = Pressure {
         disk: disk_stage(node, reading, previous.disk),
