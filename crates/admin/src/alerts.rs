@@ -34,6 +34,7 @@ pub(crate) mod webhook;
 
 use std::sync::Arc;
 
+use menzil_backup::Monitor;
 use menzil_base::config::Settings;
 use menzil_ingest::Ingest;
 use menzil_node::driver::Node;
@@ -65,13 +66,14 @@ impl Alerts {
         node: Arc<Node>,
         ingest: Arc<Ingest>,
         doctor: Arc<Doctor>,
+        backup: Arc<Monitor>,
     ) {
         messages::register_service(&self, &node);
         tokio::join!(
             findings::observe_loop(&self, &node, &doctor),
             feeds::read_loop(&self, &node, &ingest),
             node.until_stopped(messages::backend_loop(&self, &node)),
-            self.deliver_to_url(&node, &ingest, &doctor),
+            self.deliver_to_url(&node, &ingest, &doctor, &backup),
         );
     }
 
@@ -80,6 +82,7 @@ impl Alerts {
         node: &Arc<Node>,
         ingest: &Arc<Ingest>,
         doctor: &Doctor,
+        backup: &Monitor,
     ) {
         if node.settings.alert_url.is_empty() {
             return;
@@ -89,7 +92,7 @@ impl Alerts {
             ledger::store_loop(self, node),
             ledger::file_loop(self, node),
             reconciliation::search_loop(self, node, ingest),
-            node.until_stopped(Box::pin(sender::send_loop(self, node, doctor))),
+            node.until_stopped(Box::pin(sender::send_loop(self, node, doctor, backup))),
         );
     }
 

@@ -59,6 +59,7 @@ struct Shared {
     /// This server's writer ID and latest state.
     own: Option<(String, State)>,
     rival: Option<Rival>,
+    is_surveyed: bool,
     /// Why the last survey could not read another writer.
     error: Option<Error>,
     replaced: Vec<Summary>,
@@ -83,6 +84,11 @@ impl Histories {
 
     pub(crate) fn unrivalled_ms(&self) -> Option<u64> {
         self.0.lock().unrivalled_ms
+    }
+
+    /// Whether a survey has succeeded. Until then, there may be an unknown rival.
+    pub fn is_surveyed(&self) -> bool {
+        self.0.lock().is_surveyed
     }
 
     pub fn rival(&self) -> Option<Rival> {
@@ -201,6 +207,7 @@ impl Rivals {
             if is_due {
                 let mut shared = histories.0.lock();
                 shared.answered_survey = request;
+                shared.is_surveyed = true;
                 if shared.rival.is_none() && shared.error.is_none() {
                     shared.unrivalled_ms = Some(began_ms);
                 }

@@ -1,8 +1,9 @@
 //! Selects the starts and ends of one request.
 //!
-//! Its *sources* are the findings, the corrections, and each outbox of each feed. A batch takes
-//! from them in turn, so that a storm in one does not delay the others.
+//! Its *sources* are the findings, the corrections of each alert name, and each outbox of each feed.
+//! A batch takes from them in turn, so that a storm in one does not delay the others.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -49,12 +50,10 @@ impl Batch {
         turn: usize,
     ) -> Self {
         let silences = Silences::read(node);
-        let corrections = alerts.ledger.corrections(node, &silences);
         let mut sources = sources(alerts, &silences);
-        sources.push(Source::new(
-            corrections.len(),
-            Origin::Corrections(corrections.values().cloned().collect()),
-        ));
+        let changed: BTreeSet<_> = sources.iter().flat_map(Source::keys).collect();
+        let corrections = alerts.ledger.corrections(node, &silences, &changed);
+        sources.extend(correction_sources(&corrections));
         sources.retain(|source| !source.remaining.is_empty());
         let first = turn.checked_rem(sources.len()).unwrap_or(0);
         sources.rotate_left(first);
@@ -140,12 +139,43 @@ fn sources(alerts: &Alerts, silences: &Silences) -> Vec<Source> {
     sources
 }
 
+fn correction_sources(corrections: &BTreeMap<Key, Alert>) -> Vec<Source> {
+    let mut groups = BTreeMap::<_, Vec<Alert>>::new();
+    for alert in corrections.values() {
+        let name = alert.details.name.as_ref();
+        let group = name.map(|name| (&alert.vhost, &alert.object, name));
+        groups.entry(group).or_default().push(alert.clone());
+    }
+    groups
+        .into_values()
+        .map(|list| Source::new(list.len(), Origin::Corrections(list)))
+        .collect()
+}
+
 impl Source {
     fn new(count: usize, origin: Origin) -> Self {
         Self {
             origin,
             remaining: 0..count,
             taken: Vec::new(),
+        }
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        match &self.origin {
+            Origin::Findings(list) | Origin::Corrections(list) => {
+                list.iter().map(|alert| alert.key.clone()).collect()
+            }
+            Origin::Outbox { feed, name } => {
+                let state = feed.state.lock();
+                state
+                    .outboxes
+                    .get(name)
+                    .into_iter()
+                    .flat_map(|outbox| &outbox.queue)
+                    .map(|(_, alert)| alert.key.clone())
+                    .collect()
+            }
         }
     }
 

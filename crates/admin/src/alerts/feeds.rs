@@ -6,7 +6,7 @@
 //!
 //! Invariant: a position is acknowledged only after both have all changes up to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -209,9 +209,15 @@ impl FeedState {
     /// Removes the changes that silences withhold. An end is withheld only if its start was: its
     /// `since` comes from the device's clock, so it does not prove that the silence came first.
     pub(super) fn remove_silenced(&mut self, silences: &Silences) {
+        let finished: BTreeSet<_> = self
+            .waiting()
+            .filter(|alert| silences.began_after(alert))
+            .map(|alert| (alert.key.clone(), alert.since))
+            .collect();
         let withheld = &mut self.withheld;
         let mut is_sent = |alert: &Alert| {
-            let is_muted = silences.mutes(alert);
+            let is_muted =
+                silences.mutes(alert) && !finished.contains(&(alert.key.clone(), alert.since));
             let has_withheld_start = withheld.remove(&alert.key) == Some(alert.since);
             if !alert.is_firing() {
                 return !(is_muted && has_withheld_start);

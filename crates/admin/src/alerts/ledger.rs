@@ -52,7 +52,7 @@ pub(super) struct Ledger {
 struct State {
     /// The changes that the catalog does not have yet.
     unstored: BTreeMap<[Name; 2], Change>,
-    /// The corrections that wait to be sent. Each precedes all other changes of its alert.
+    /// The corrections that wait to be sent. An end precedes all other changes of its alert.
     corrections: BTreeMap<Key, Alert>,
     /// The keys for which this node's last request was an accepted start. They are not stored,
     /// because a restore or another `alert_url` would make them untrue.
@@ -337,12 +337,19 @@ impl Ledger {
         }
     }
 
-    /// Returns the waiting corrections. Forgets silenced starts, and what is another node's task.
-    pub(super) fn corrections(&self, node: &Node, silences: &Silences) -> BTreeMap<Key, Alert> {
+    /// Returns the waiting corrections. Forgets what is another node's task, silenced starts, and
+    /// the starts of the `changed` alerts, whose waiting changes supersede them.
+    pub(super) fn corrections(
+        &self,
+        node: &Node,
+        silences: &Silences,
+        changed: &BTreeSet<Key>,
+    ) -> BTreeMap<Key, Alert> {
         let mut state = self.state.lock();
-        state
-            .corrections
-            .retain(|key, alert| is_responsible(node, key) && !silences.mutes_start(alert));
+        state.corrections.retain(|key, alert| {
+            let is_superseded = alert.is_firing() && changed.contains(key);
+            is_responsible(node, key) && !is_superseded && !silences.mutes_start(alert)
+        });
         state.corrections.clone()
     }
 

@@ -288,7 +288,10 @@ impl Search {
         };
         Some(Alert {
             status: Status::Resolved,
-            ended: Some(calendar_ms(&self.node).max(alert.since)),
+            // A former leader also records the ends that it has sent.
+            ended: alert
+                .ended
+                .or_else(|| Some(calendar_ms(&self.node).max(alert.since))),
             ..alert
         })
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use menzil_backup::{Monitor, Relation};
 use menzil_base::host::node_name;
 use menzil_base::log;
 use menzil_node::driver::Node;
@@ -14,6 +15,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batch;
+use super::key::{Key, Scope};
 use super::pace::{LONG_PAUSE, Pace, Priority, SHORT_PAUSE};
 use super::refusals::Refusals;
 use super::webhook::{self, Failure};
@@ -27,11 +29,15 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCH_BYTES_MIN: usize = 8 << 10;
 /// The number of consecutive failures that the doctor reports.
 const REPORTED_FAILURES: u32 = 3;
+/// How long a starting server waits to learn from its backup store whether it was replaced.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Sender<'a> {
     alerts: &'a Alerts,
     node: &'a Arc<Node>,
     doctor: &'a Doctor,
+    backup: &'a Monitor,
+    started_at: Instant,
     pace: Pace,
     refusals: Refusals,
     first_attempts: Limits,
@@ -58,7 +64,12 @@ enum Step {
     NothingWaits,
 }
 
-pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor) {
+pub(super) async fn send_loop(
+    alerts: &Alerts,
+    node: &Arc<Node>,
+    doctor: &Doctor,
+    backup: &Monitor,
+) {
     let limits = || Limits {
         not_before: Instant::now(),
         bytes_max: BATCH_BYTES_MAX,
@@ -68,6 +79,8 @@ pub(super) async fn send_loop(alerts: &Alerts, node: &Arc<Node>, doctor: &Doctor
         alerts,
         node,
         doctor,
+        backup,
+        started_at: Instant::now(),
         pace: Pace::default(),
         refusals: Refusals::default(),
         first_attempts: limits(),
@@ -110,13 +123,7 @@ impl Sender<'_> {
             bytes_max, turn, ..
         } = self.first_attempts;
         let refused = self.refusals.keys();
-        let batch = Batch::collect(
-            self.alerts,
-            self.node,
-            &|key| !refused.contains(key),
-            bytes_max,
-            turn,
-        );
+        let batch = self.collect(&|key| !refused.contains(key), bytes_max, turn);
         if batch.alerts.is_empty() {
             self.first_attempts.bytes_max = BATCH_BYTES_MAX;
             return Step::NothingWaits;
@@ -158,13 +165,7 @@ impl Sender<'_> {
         } else {
             self.retries.bytes_max
         };
-        let batch = Batch::collect(
-            self.alerts,
-            self.node,
-            &|key| keys.contains(key),
-            bytes_max,
-            self.retries.turn,
-        );
+        let batch = self.collect(&|key| keys.contains(key), bytes_max, self.retries.turn);
         if batch.alerts.is_empty() {
             self.refusals.record_empty_retry();
             return Step::Postponed;
@@ -180,6 +181,26 @@ impl Sender<'_> {
             }
         }
         Step::Requested
+    }
+
+    /// A replaced server has outdated data, so it sends only the alerts of its node. The others
+    /// keep waiting, because clients can return to it.
+    fn collect(&self, is_wanted: &dyn Fn(&Key) -> bool, bytes_max: usize, turn: usize) -> Batch {
+        let is_current = !self.may_be_replaced();
+        let is_own = |key: &Key| matches!(key.scope(), Scope::Node(name) if name == node_name());
+        let is_sent = |key: &Key| is_wanted(key) && (is_current || is_own(key));
+        Batch::collect(self.alerts, self.node, &is_sent, bytes_max, turn)
+    }
+
+    fn may_be_replaced(&self) -> bool {
+        let histories = &self.backup.histories;
+        if histories.is_surveyed() {
+            histories
+                .rival()
+                .is_some_and(|rival| rival.relation == Relation::Replaced)
+        } else {
+            !self.node.settings.backup_url.is_empty() && self.started_at.elapsed() < SURVEY_TIMEOUT
+        }
     }
 
     async fn send(&mut self, batch: &Batch) -> Result<(), Failure> {

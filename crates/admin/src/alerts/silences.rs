@@ -68,6 +68,16 @@ impl Silences {
         alert.is_firing() && self.mutes(alert)
     }
 
+    /// Whether an alert had ended before its silences began, so that its start is not withheld.
+    pub(super) fn began_after(&self, alert: &Alert) -> bool {
+        let first = self.covering(&alert.key).map(|silence| silence.since).min();
+        !alert.is_firing()
+            && alert
+                .ended
+                .zip(first)
+                .is_some_and(|(ended, since)| ended <= since)
+    }
+
     fn covering(&self, key: &Key) -> impl Iterator<Item = &Silence> {
         key.prefixes().filter_map(|prefix| self.active.get(prefix))
     }

@@ -161,7 +161,9 @@ impl Tracker {
                 entry.delivered = (!alert.is_firing()).then_some(Status::Resolved);
                 continue;
             }
-            if entry.delivered.is_none() && silences.until(&alert.key).is_none() {
+            if entry.delivered.is_none()
+                && (silences.until(&alert.key).is_none() || silences.began_after(alert))
+            {
                 pending.push(Alert {
                     status: Status::Firing,
                     ..alert.clone()

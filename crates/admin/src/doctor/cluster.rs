@@ -9,7 +9,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_node::driver::Node;
 
@@ -26,12 +26,15 @@ const BALANCED_VHOSTS_MIN: usize = 3;
 /// The fewest nodes, or zones, of which one can fail without the loss of a majority.
 const FAILURE_DOMAINS_MIN: usize = 3;
 const NAMES_MAX: usize = 3;
+/// How long a problem must last. The first two examinations after a start can be closer together.
+const PROBLEM_MS_MIN: u64 = 4000;
 
 /// The kind and object of each problem in the last examination. A problem is reported only when two
 /// consecutive examinations find it, which excludes brief elections and restarts.
 #[derive(Default)]
 pub(super) struct ClusterCheck {
-    problems: BTreeSet<(Kind, String)>,
+    /// The uptime in milliseconds at which each problem was first found.
+    problems: BTreeMap<(Kind, String), u64>,
 }
 
 impl ClusterCheck {
@@ -39,13 +42,15 @@ impl ClusterCheck {
         let Some(cluster) = &node.cluster else { return };
         let local_report = cluster_status::Report::from_node(node);
         let reports = Reports::from([(cluster.local_id(), local_report.into())]);
+        let now_ms = node.clock.uptime_ms();
         let previous_problems = std::mem::take(&mut self.problems);
         for finding in findings(&ClusterStatus::build(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
             // The `alarms` module reports this node's own alarms in more detail.
             let is_local_alarm =
                 finding.kind == Kind::Alarm && finding.object == menzil_base::host::node_name();
-            if previous_problems.contains(&key) && !is_local_alarm {
+            let found_ms = previous_problems.get(&key).copied().unwrap_or(now_ms);
+            if found_ms + PROBLEM_MS_MIN <= now_ms && !is_local_alarm {
                 if finding.kind == Kind::NoQuorum {
                     // A lost quorum affects every client, so users without the `monitoring` tag see
                     // it too.
@@ -53,7 +58,7 @@ impl ClusterCheck {
                 }
                 report.add(Audience::MonitoringUsers, finding);
             }
-            self.problems.insert(key);
+            self.problems.insert(key, found_ms);
         }
         for link in cluster_status::partly_configured_links(node, cluster) {
             report.add(Audience::MonitoringUsers, partial_link_finding(&link));

@@ -78,7 +78,10 @@ impl Admin {
 
     /// Tracks and delivers alerts until the server stops.
     pub async fn deliver_alerts(self) {
-        self.alerts.run(self.node, self.ingest, self.doctor).await;
+        let monitor = Arc::clone(&self.backups.monitor);
+        self.alerts
+            .run(self.node, self.ingest, self.doctor, monitor)
+            .await;
     }
 
     /// Registers the services with which other nodes request this node's status.

@@ -1,5 +1,6 @@
 """Alerts reach `alert_url`, and users list and silence them. tests/soak/test_alert_storms.py has the long cases."""
 
+import contextlib
 import json
 import time
 
@@ -18,6 +19,7 @@ from support.alert_receiver import (
     receiver,  # noqa: F401
     send_reading,
 )
+from support.backups import Directory, Servers, uploaded
 from support.collection_files import restore
 from support.doctor_repairs import clears, follow
 from support.http_receiver import response
@@ -170,6 +172,55 @@ def test_a_silenced_start_follows_an_end_that_outlasts_the_silence(node, receive
     api.delete(silence)
     receiver.status = lambda _: 200
     until(lambda: receiver.alerts(WARM)[-1]["peak"] == 15, pause=0.2)
+
+
+def test_a_change_supersedes_a_refused_repeat(node, receiver):
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    send_reading(api, "a", 12)
+    receiver.wait(WARM)
+    broker.stop()
+    receiver.status = lambda request: 409 if b"cold/a" in request.body and b'"resolved"' not in request.body else 200
+    receiver.requests.clear()
+    broker.start()
+    until(lambda: any(b"cold/a" in request.body for request in receiver.requests))
+    send_reading(broker.api(), "a", 4)
+    receiver.wait(WARM, "resolved")
+
+
+def test_a_silence_keeps_the_waiting_start_of_an_earlier_excursion(node, receiver):
+    receiver.status = lambda _: 503
+    api = node(alert_url=receiver.url).api()
+    api.put("ingest-rules/%2F/readings", RULE)
+    for celsius in 12, 4:
+        send_reading(api, "a", celsius)
+    until(lambda: any(b'"resolved"' in request.body for request in receiver.requests))
+    api.put("alerts/silences/vhost:%2F", {"seconds": 600})
+    receiver.status = lambda _: 200
+    receiver.wait(WARM, "resolved")
+    assert [alert["status"] for alert in receiver.alerts(WARM)] == ["firing", "resolved"]
+
+
+def test_a_replaced_server_sends_only_the_alerts_of_its_node(receiver, tmp_path):
+    with contextlib.ExitStack() as stack:
+        servers, store = Servers(stack), Directory(tmp_path / "store")
+        receiver.status = lambda _: 503
+        old = servers.start(store, alert_url=receiver.url, node_name="old")
+        old.api().put("ingest-rules/%2F/readings", RULE)
+        send_reading(old.api(), "a", 12)
+        new = servers.standby(backup_url=store.url).follow(store.url)
+        until(lambda: any(b"cold/a" in request.body for request in receiver.requests))
+        uploaded(old)
+        new.catch_up()
+        old.kill()
+        new.promote()
+        send_reading(new.api(), "a", 4)
+        uploaded(new)
+        receiver.status = lambda _: 200
+        old.start()
+        receiver.wait("node:old:backup_replaced")
+        assert not receiver.alerts("vhost:")
 
 
 def test_the_text_names_each_field_of_a_key(node, receiver):
