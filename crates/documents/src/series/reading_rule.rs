@@ -173,6 +173,17 @@ impl RuleHistory {
         Some(rules)
     }
 
+    /// Whether the present rules may give another name to the device of a document.
+    pub(super) fn may_rename(&self, id: u64) -> bool {
+        let namings = |id| {
+            self.rules_of(id)
+                .unwrap_or_default()
+                .iter()
+                .map(|rule| (&rule.filter, &rule.exchange, &rule.device_field))
+        };
+        namings(id).ne(namings(u64::MAX))
+    }
+
     pub(super) fn has_devices(&self) -> bool {
         self.changes
             .iter()

@@ -104,7 +104,7 @@ pub(super) fn topic<'a>(row: &'a Row, state: &State) -> Cow<'a, str> {
     series_topic(row, ReadingRule::find(rules, row).unwrap_or(&DEFAULT_RULE))
 }
 
-fn series_topic<'a>(row: &'a Row, rule: &ReadingRule) -> Cow<'a, str> {
+pub(super) fn series_topic<'a>(row: &'a Row, rule: &ReadingRule) -> Cow<'a, str> {
     let device = rule
         .device_field
         .as_ref()

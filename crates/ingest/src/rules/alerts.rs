@@ -30,6 +30,9 @@ pub(crate) struct AlertScope {
     filter: Option<String>,
     message_filter: Option<String>,
     other_exchanges: Routes,
+    /// The filters of the MQTT rules among the readers of an exchange rule.
+    #[serde(default)]
+    mqtt_filters: Vec<String>,
 }
 
 impl Rules {
@@ -95,7 +98,7 @@ impl Rules {
                         message_filter: scope.message_filter.clone(),
                         has_routing_keys: rule.config.exchange.is_some(),
                         other_exchanges: scope.other_exchanges.clone(),
-                        readers: self.readers(rule, limited_field),
+                        readers: self.readers(rule, scope, limited_field),
                     });
                 }
             }
@@ -104,8 +107,22 @@ impl Rules {
     }
 
     /// Returns [`Definition::readers`].
-    fn readers(&self, own: &Rule, field: Option<&str>) -> Vec<Reader> {
-        self.rules
+    fn readers(&self, own: &Rule, scope: &AlertScope, field: Option<&str>) -> Vec<Reader> {
+        // A restore lacks the rules that only select messages.
+        let mqtt_readers = scope.mqtt_filters.iter().map(|filter| {
+            self.rules
+                .iter()
+                .find(|rule| rule.shapes_documents() && rule.config.topic.as_ref() == Some(filter))
+                .map_or_else(
+                    || Reader {
+                        filter: filter.clone(),
+                        ..Reader::default()
+                    },
+                    |rule| rule.reader(field),
+                )
+        });
+        let readers = self
+            .rules
             .iter()
             .take_while(|rule| rule.config.name() != own.config.name())
             .filter(|rule| {
@@ -114,14 +131,18 @@ impl Rules {
                     && may_overlap(&rule.message_filter(), &own.message_filter())
             })
             .chain([own])
-            .map(|rule| Reader {
-                filter: rule.message_filter(),
-                exchange: rule.exchange(),
-                naming: rule.naming(),
-                field_options: field
-                    .and_then(|field| rule.field_options(field))
-                    .unwrap_or_default(),
-            })
+            .map(|rule| rule.reader(field));
+        mqtt_readers.chain(readers).collect()
+    }
+
+    /// Returns the filters of the MQTT rules that take precedence over a rule for `amq.topic`.
+    fn mqtt_filters(&self, own: &Rule) -> Vec<String> {
+        if own.config.exchange.as_deref() != Some(Definition::MQTT_EXCHANGE) {
+            return Vec::new();
+        }
+        self.iter()
+            .filter_map(|rule| rule.topic.clone())
+            .filter(|filter| may_overlap(filter, &own.message_filter()))
             .collect()
     }
 
@@ -130,6 +151,7 @@ impl Rules {
             filter: has_filter.then(|| self.series_filter(rule.message_filter())),
             message_filter: has_filter.then(|| rule.message_filter()),
             other_exchanges,
+            mqtt_filters: self.mqtt_filters(rule),
         }
     }
 
@@ -166,6 +188,17 @@ impl Rules {
 }
 
 impl Rule {
+    fn reader(&self, field: Option<&str>) -> Reader {
+        Reader {
+            filter: self.message_filter(),
+            exchange: self.exchange(),
+            naming: self.naming(),
+            field_options: field
+                .and_then(|field| self.field_options(field))
+                .unwrap_or_default(),
+        }
+    }
+
     /// Returns [`Reader::naming`].
     fn naming(&self) -> Option<String> {
         self.device_field().map(|field| {
@@ -207,6 +240,12 @@ pub(crate) fn scopes_of<'a>(definitions: impl Iterator<Item = &'a Definition>) -
                 filter: alert.filter,
                 message_filter: alert.message_filter,
                 other_exchanges: alert.other_exchanges,
+                mqtt_filters: alert
+                    .readers
+                    .into_iter()
+                    .filter(|reader| alert.has_routing_keys && reader.exchange.is_none())
+                    .map(|reader| reader.filter)
+                    .collect(),
             };
             (alert.rule, scope)
         })

@@ -157,6 +157,38 @@ def test_an_overlapping_rule_withdraws_only_the_devices_that_it_renames(node):
     until(lambda: firing_topics(api, "warm") == ["cold/b"])
 
 
+def test_alerts_follow_devices_between_an_exchange_rule_and_an_mqtt_rule(node):
+    def report(number, name):
+        send(own, [("cold/a", json.dumps({"id": number, "name": f"n{number}", "celsius": 12}).encode())])
+        until(lambda: name in firing_topics(api, "dead"))
+
+    alerts = [WARM | {"for_seconds": 0}, DEAD | {"silent_seconds": 1}]
+    own = start(node, topic=None, exchange="amq.topic", binding_key="cold.*", device_field="id", alerts=alerts)
+    api = own.api()
+    report(7, "cold.a/7")
+    api.put("ingest-rules/%2F/other", RULE | {"device_field": "name", "alerts": []})
+    report(7, "cold/a/n7")
+    report(8, "cold/a/n8")
+    assert firing_topics(api, "dead") == firing_topics(api, "warm") == ["cold/a/n7", "cold/a/n8"]
+    api.delete("ingest-rules/%2F/other")
+    report(7, "cold.a/7")
+    assert firing_topics(api, "dead") == ["cold.a/7", "cold/a/n8"]
+    assert firing_topics(api, "warm") == ["cold.a/7"]
+
+
+@pytest.mark.parametrize("earlier_alerts", [[], [DEAD]])
+def test_a_new_rule_does_not_report_the_old_name_of_a_device(node, earlier_alerts):
+    payload = b'{"id": 7, "celsius": 4}'
+    own = start(node, alerts=earlier_alerts)
+    api = own.api()
+    send(own, [("cold/a", payload), ("cold/b", b'{"celsius": 4}')])
+    until(lambda: sum(one["count"] for one in api.get(AT, field="celsius", step="1d")) == 2)
+    api.delete("ingest-rules/%2F/readings")
+    api.put("ingest-rules/%2F/readings", RULE | {"device_field": "id", "alerts": [DEAD | {"silent_seconds": 1}]})
+    send(own, [("cold/a", payload), ("cold/b/door", payload)])
+    until(lambda: firing_topics(api, "dead") == ["cold/a/7", "cold/b", "cold/b/door/7"])
+
+
 def test_a_restore_has_a_deleted_series_that_a_repeat_brought_back(node, tmp_path):
     own = start(node, drop_repeats=True)
     send(own, by_minute("a", [4]))

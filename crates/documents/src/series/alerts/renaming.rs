@@ -12,15 +12,15 @@ use super::silence::{DOCUMENTS_PER_SELECT, last_arrivals};
 use super::table::sql_list;
 use super::uncounted::RecentArrivals;
 use crate::Error;
-use crate::document::{Row, filter_matches, key_matches};
-use crate::series::readings;
+use crate::document::{Row, filter_matches, key_matches, leaves};
 use crate::series::tables::Tables;
+use crate::series::{State, readings};
 
-/// The number of changes that are kept for each rule.
+/// The number of changes that are kept for each rule, and of rules beyond which removed ones are not.
 const HISTORY_MAX: usize = 16;
 
 /// How an ingest rule turns messages into the series of an alert.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reader {
     /// The rule's topic filter, or its binding key in the form of one.
     pub filter: String,
@@ -83,8 +83,10 @@ impl NamingHistory {
                 changes.drain(..changes.len().saturating_sub(HISTORY_MAX));
             }
         }
-        self.0
-            .retain(|rule, _| definitions.iter().any(|own| own.rule == *rule));
+        if self.0.len() > HISTORY_MAX {
+            self.0
+                .retain(|rule, _| definitions.iter().any(|own| own.rule == *rule));
+        }
     }
 
     fn change_after(&self, rule: &str, id: i64) -> Option<&(u64, Vec<Reader>)> {
@@ -115,34 +117,63 @@ pub(super) fn forgotten_topics<'a>(
 ) -> Result<HashSet<String>, Error> {
     let mut forgotten = HashSet::new();
     let mut renamed = Vec::new();
+    let mut devices = devices.peekable();
+    if devices.peek().is_none() {
+        return Ok(forgotten);
+    }
+    let state = tables.existing_state()?;
     for (topic, last_id) in devices {
-        let Some((change_id, readers)) = history.change_after(&definition.rule, last_id) else {
-            continue;
-        };
-        match compare(topic, readers, &definition.readers) {
+        let (change_id, outcome) = history.change_after(&definition.rule, last_id).map_or(
+            (last_id, Outcome::Unchanged),
+            |(id, readers)| {
+                (
+                    id.cast_signed(),
+                    compare(topic, readers, &definition.readers),
+                )
+            },
+        );
+        match outcome {
+            // The change can be older than the alert.
+            Outcome::Unchanged if state.details.rules.may_rename(last_id.cast_unsigned()) => {
+                renamed.push(Renamed {
+                    topic,
+                    message_topic: None,
+                    last_id,
+                    change_id: last_id,
+                });
+            }
             Outcome::Unchanged => {}
             Outcome::Unselected => {
                 forgotten.insert(topic.to_owned());
             }
-            Outcome::Changed(message_topic) => renamed.push(Renamed {
+            Outcome::Changed(prefix) => renamed.push(Renamed {
                 topic,
-                message_topic,
+                message_topic: Some(prefix),
                 last_id,
-                change_id: change_id.cast_signed(),
+                change_id,
             }),
         }
     }
-    if renamed.is_empty() {
+
+    let names = present_names(tables, &state, &definition.readers, &renamed)?;
+    let mut candidates = Vec::new();
+    for device in &renamed {
+        let mut names = names
+            .get(&device.last_id)
+            .cloned()
+            .unwrap_or_else(|| Vec::from_iter(device.message_topic.map(with_dots)));
+        if device.message_topic.is_none() {
+            names.retain(|name| *name != with_dots(device.topic));
+        }
+        candidates.extend(names.into_iter().map(|name| (device, name)));
+    }
+    if candidates.is_empty() {
         return Ok(forgotten);
     }
-
-    let names = present_names(tables, &renamed)?;
-    let last_ids = last_ids_by_prefix(tables, definition, recent)?;
-    for device in renamed {
-        let name = names
-            .get(&device.last_id)
-            .map_or(device.message_topic, String::as_str);
-        if last_ids.get(&name.replace('.', "/")) > Some(&device.change_id) {
+    let wanted = candidates.iter().map(|(_, name)| with_dots(name)).collect();
+    let last_ids = last_ids_by_prefix(tables, definition, recent, &wanted)?;
+    for (device, name) in candidates {
+        if last_ids.get(&name) > Some(&device.change_id) {
             forgotten.insert(device.topic.to_owned());
         }
     }
@@ -152,9 +183,10 @@ pub(super) fn forgotten_topics<'a>(
 /// A device that has not reported under its old name since that may have changed.
 struct Renamed<'a> {
     topic: &'a str,
-    message_topic: &'a str,
+    /// This is `None` if only the last document can show that the name has changed.
+    message_topic: Option<&'a str>,
     last_id: i64,
-    /// The collection's last document before the change.
+    /// The collection's last document before the change, or else `last_id`.
     change_id: i64,
 }
 
@@ -169,22 +201,48 @@ fn compare<'a>(topic: &'a str, old: &[Reader], new: &[Reader]) -> Outcome<'a> {
     for prefix in prefixes(topic).skip(1).chain([topic]) {
         let before = old
             .iter()
-            .find(|own| own.matches(prefix))
+            .find(|own| own.exchange == old_own.exchange && own.matches(prefix))
             .unwrap_or(old_own);
         let after = new
             .iter()
-            .find(|own| own.matches(prefix))
+            .find(|own| own.exchange == new_own.exchange && own.matches(prefix))
             .unwrap_or(new_own);
         let is_selected = ignores_key || new_own.matches(prefix);
-        if !is_selected || (prefix != topic && before.naming.is_none()) {
+        let mqtt_before = mqtt_reader(old, prefix);
+        let has_devices =
+            before.naming.is_some() || mqtt_before.is_some_and(|own| own.naming.is_some());
+        if !is_selected || (prefix != topic && !has_devices) {
             continue;
         }
-        if !after.continues(before) {
+        let mqtt_continues = match (mqtt_before, mqtt_reader(new, prefix)) {
+            (Some(before), Some(after)) => after.continues(before),
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        if !after.continues(before) || !mqtt_continues {
             return Outcome::Changed(prefix);
         }
         outcome = Outcome::Unchanged;
     }
     outcome
+}
+
+/// Returns the MQTT rule that reads an exchange rule's messages if they are published with MQTT.
+fn mqtt_reader<'a>(readers: &'a [Reader], topic: &str) -> Option<&'a Reader> {
+    readers.last()?.exchange.as_ref()?;
+    readers.iter().find(|own| {
+        own.exchange.is_none() && (own.matches(topic) || own.matches(&topic_name(topic)))
+    })
+}
+
+/// Returns the form that a topic name and its routing key have in common.
+fn with_dots(topic: &str) -> String {
+    topic.replace('/', ".").replace("%2E", ".")
+}
+
+/// Returns the MQTT topic name of a routing key.
+fn topic_name(key: &str) -> String {
+    key.replace('.', "/").replace("%2E", ".")
 }
 
 /// Returns a topic and its parents, the longest first.
@@ -195,9 +253,10 @@ fn prefixes(topic: &str) -> impl Iterator<Item = &str> {
 /// Returns the topics that the present rules give to the devices' last documents, by their ids.
 fn present_names(
     tables: &mut Tables<'_>,
+    state: &State,
+    readers: &[Reader],
     devices: &[Renamed<'_>],
-) -> Result<HashMap<i64, String>, Error> {
-    let state = tables.existing_state()?;
+) -> Result<HashMap<i64, Vec<String>>, Error> {
     let (text, _) = tables.document_sql();
     let mut names = HashMap::new();
     for devices in devices.chunks(DOCUMENTS_PER_SELECT) {
@@ -213,30 +272,79 @@ fn present_names(
                 received_at: 0,
                 doc: row.text(2)?.to_owned(),
             };
-            names.insert(
-                row.integer(0)?,
-                readings::topic(&as_new, &state).into_owned(),
-            );
+            names.insert(row.integer(0)?, names_of(as_new, state, readers));
             Ok(())
         })?;
     }
     Ok(names)
 }
 
-/// Returns the last document with the alert's field at or below each topic. Dots count as slashes.
+/// Returns the names that a document's message would get, as keys of [`last_ids_by_prefix`].
+fn names_of(mut row: Row, state: &State, readers: &[Reader]) -> Vec<String> {
+    let rules = state.details.rules.rules_of(row.id).unwrap_or_default();
+    let name_from = |row: &Row, exchange: Option<&str>| {
+        rules
+            .iter()
+            .find(|rule| {
+                rule.exchange.as_deref() == exchange && key_matches(&rule.filter, &row.topic)
+            })
+            .map_or_else(
+                || row.topic.clone(),
+                |rule| readings::series_topic(row, rule).into_owned(),
+            )
+    };
+    let exchange = readers.last().and_then(|own| own.exchange.as_deref());
+    let has_key = leaves::text_at(&row.doc, "_exchange").is_some();
+    let has_mqtt_reader = mqtt_reader(readers, &row.topic).is_some();
+    if exchange.is_some() && !has_key && !has_mqtt_reader {
+        return vec![with_dots(&name_from(&row, exchange))];
+    }
+    let mut names = vec![with_dots(&readings::topic(&row, state))];
+    if has_key && has_mqtt_reader {
+        // The document does not record whether it was published with MQTT.
+        row.topic = topic_name(&row.topic);
+        names.push(name_from(&row, None));
+    }
+    names
+}
+
+/// Returns the last document with the alert's field for at least the wanted topics, also under their
+/// form with dots. A topic includes its devices, but not the messages with longer topics.
 fn last_ids_by_prefix(
     tables: &mut Tables<'_>,
     definition: &Definition,
     recent: Option<&RecentArrivals>,
+    wanted: &HashSet<String>,
 ) -> Result<HashMap<String, i64>, Error> {
+    let arrivals = last_arrivals(tables, recent, |topic, field| {
+        definition.selects_field(field)
+            && prefixes(topic).any(|prefix| wanted.contains(&with_dots(prefix)))
+    })?;
+    let devices: Vec<_> = arrivals
+        .iter()
+        .filter_map(|(topic, own)| Some((topic, own.iter().max()?.id)))
+        .collect();
     let mut ids = HashMap::new();
-    for (topic, arrivals) in
-        last_arrivals(tables, recent, |_, field| definition.selects_field(field))?
-    {
-        let last = arrivals.into_iter().max().unwrap_or_default();
-        for prefix in prefixes(&topic) {
-            let id = ids.entry(prefix.replace('.', "/")).or_default();
-            *id = last.id.max(*id);
+    for devices in devices.chunks(DOCUMENTS_PER_SELECT) {
+        let select = format!(
+            "SELECT id, topic FROM {} WHERE id IN ({})",
+            tables.db.table(tables.name.as_str()),
+            sql_list(devices.iter().map(|(_, id)| *id))
+        );
+        let mut lengths = HashMap::new();
+        tables.db.select(&select, None, &mut |row| {
+            lengths.insert(row.integer(0)?, row.text(1)?.len());
+            Ok(())
+        })?;
+        for &(topic, last_id) in devices {
+            let length_min = lengths.get(&last_id).copied().unwrap_or(0);
+            let keys = prefixes(topic)
+                .take_while(|prefix| prefix.len() >= length_min)
+                .flat_map(|prefix| [prefix.to_owned(), with_dots(prefix)]);
+            for key in keys {
+                let id = ids.entry(key).or_default();
+                *id = last_id.max(*id);
+            }
         }
     }
     Ok(ids)
