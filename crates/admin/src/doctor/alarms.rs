@@ -244,7 +244,8 @@ fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueue
         cause,
         fix,
     } = if node.alarms.is_memory_near_limit() {
-        memory_shortage(usage, "near")
+        let is_above = usage.memory_used > usage.memory_limit;
+        memory_shortage(usage, if is_above { "above" } else { "near" })
     } else {
         disk_shortage(usage, "near")
     };

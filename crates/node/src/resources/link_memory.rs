@@ -15,16 +15,10 @@ pub static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
 /// A held message can also be in the buffers of its source and of its destination.
 const COPIES: u64 = 3;
 /// A lower watermark is a way to block all publishers.
-const WATERMARK_BYTES_MIN: u64 = 16 << 20;
+pub(super) const WATERMARK_BYTES_MIN: u64 = 16 << 20;
 
 pub fn held_bytes() -> u64 {
     HELD_BYTES.load(Ordering::Relaxed)
-}
-
-/// Returns by how much links may take memory use beyond the watermark without an alarm.
-pub(super) fn exempt_bytes(watermark: u64, memory_total: u64) -> u64 {
-    let spare_bytes = memory_total.saturating_sub(watermark);
-    link_bytes(watermark).min(spare_bytes / 4 * 3)
 }
 
 /// Returns the alarm that must not block links. If their own messages cause the memory alarm, only
@@ -43,7 +37,7 @@ pub fn ignored_alarm(node: &Node) -> IgnoredAlarm {
 }
 
 /// Estimates the most memory that the held messages use, or returns 0 if none of it is exempt.
-fn link_bytes(watermark: u64) -> u64 {
+pub(super) fn link_bytes(watermark: u64) -> u64 {
     if watermark < WATERMARK_BYTES_MIN {
         return 0;
     }

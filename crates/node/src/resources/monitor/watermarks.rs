@@ -34,8 +34,8 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
 /// One measurement of memory use and free disk space.
 struct Reading {
     usage: ResourceUsage,
-    /// The memory use at which the alarm begins: the watermark, plus what links may add to it.
-    /// Backlogs are blocked by the watermark alone, so that they cannot use the links' part.
+    /// The memory use at which the alarm begins: the watermark, plus [`exempt_bytes`].
+    /// Backlogs are blocked by the watermark alone, so that they cannot use the difference.
     alarm_bytes: u64,
     is_disk_free_known: bool,
     /// The memory that a running checkpoint may use. It is freed soon, so it raises no alarm.
@@ -71,7 +71,7 @@ fn refresh_total_memory(watermarks: &mut Watermarks, node: &Node) {
 fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     let memory_total = watermarks.memory_total;
     let memory_limit = watermarks.memory.bytes(memory_total);
-    let alarm_bytes = memory_limit + link_memory::exempt_bytes(memory_limit, memory_total);
+    let alarm_bytes = memory_limit + exempt_bytes(node, memory_limit, memory_total);
     let disk_free_limit = watermarks.disk.bytes(memory_total);
 
     if let Some(cluster) = &node.cluster {
@@ -105,6 +105,20 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
         is_disk_free_known: disk_free.is_some(),
         checkpoint_bytes,
     }
+}
+
+/// Returns how far memory use may exceed the watermark without an alarm. Blocking all publishers
+/// would free neither the messages of links nor the buffers that the journal keeps after a burst.
+fn exempt_bytes(node: &Node, watermark: u64, memory_total: u64) -> u64 {
+    let mut bytes = link_memory::link_bytes(watermark);
+    // A blocked backlog leaves only the last margin, which can be too small for those buffers.
+    if watermark >= link_memory::WATERMARK_BYTES_MIN
+        && node.alarms.is_memory_near_limit()
+        && node.shards.all().any(|shard| shard.has_blocks())
+    {
+        bytes += BUFFER_BYTES.saturating_sub(Margins::for_memory(watermark).blocking);
+    }
+    bytes.min(memory_total.saturating_sub(watermark) / 4 * 3)
 }
 
 fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
@@ -256,6 +270,8 @@ fn reduce_charges(node: &Node) {
     }
 }
 
+/// An upper estimate of the buffers that are kept for writing and reading the journal.
+const BUFFER_BYTES: u64 = 32 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
