@@ -25,6 +25,7 @@ pub(crate) mod list;
 mod messages;
 mod outbox;
 mod pace;
+pub(crate) mod peers;
 mod reconciliation;
 mod refusals;
 mod sender;
@@ -69,6 +70,7 @@ impl Alerts {
         backup: Arc<Monitor>,
     ) {
         messages::register_service(&self, &node);
+        peers::register_service(&node);
         tokio::join!(
             findings::observe_loop(&self, &node, &doctor),
             feeds::read_loop(&self, &node, &ingest),
@@ -94,6 +96,7 @@ impl Alerts {
             reconciliation::search_loop(self, node, ingest),
             node.until_stopped(Box::pin(sender::send_loop(self, node, doctor, backup))),
         );
+        Box::pin(sender::end_replacement(self, node)).await;
     }
 
     /// Returns the findings that are firing. Waits for the doctor's first report.

@@ -20,7 +20,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::alert::{Alert, Status};
+use super::alert::{Alert, Status, calendar_ms};
 use super::key::Key;
 use super::outbox::{Outbox, PAGE_CHANGES};
 use super::silences::Silences;
@@ -33,6 +33,8 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_PAGES_MAX: usize = 20;
 /// The most firing alerts of one collection that are remembered.
 pub(super) const FIRING_MAX: usize = 100_000;
+/// The most detection times of one collection that are remembered.
+const DETECTIONS_MAX: usize = 10_000;
 
 /// The changes of one collection under one leader.
 pub(super) struct Feed {
@@ -54,8 +56,15 @@ pub(super) struct FeedState {
     pub(super) offered: u64,
     /// The outboxes that have changes to send or to read, by alert name.
     pub(super) outboxes: BTreeMap<String, Outbox>,
-    /// The `since` of each alert whose start a silence has kept from the receiver.
-    withheld: BTreeMap<Key, u64>,
+    /// When this node detected each run of waiting changes, by its first position.
+    detected_ms: BTreeMap<u64, u64>,
+    withheld: BTreeMap<Key, WithheldStart>,
+}
+
+/// A start that a silence has kept from the receiver.
+struct WithheldStart {
+    since: u64,
+    detected_ms: u64,
 }
 
 pub(super) async fn read_loop(alerts: &Arc<Alerts>, node: &Arc<Node>, ingest: &Arc<Ingest>) {
@@ -114,7 +123,7 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
                 }
             };
             let mut state = feed.state.lock();
-            state.last = position.last;
+            state.advance(position.last, calendar_ms(node));
             if node.settings.alert_url.is_empty() {
                 state.offered = position.last;
             }
@@ -152,6 +161,7 @@ impl Feed {
                 .map(|backlog| backlog.id),
             epoch: position.epoch,
             state: Mutex::new(FeedState {
+                last: position.last,
                 published: position.acknowledged,
                 offered: position.acknowledged,
                 ..FeedState::default()
@@ -206,29 +216,61 @@ impl Feed {
 }
 
 impl FeedState {
-    /// Removes the changes that silences withhold. An end is withheld only if its start was: its
-    /// `since` comes from the device's clock, so it does not prove that the silence came first.
+    fn advance(&mut self, last: u64, now_ms: u64) {
+        if self.delivered() >= self.last {
+            self.detected_ms.clear();
+        }
+        if last > self.last {
+            self.detected_ms.insert(self.last + 1, now_ms);
+        }
+        if self.detected_ms.len() > DETECTIONS_MAX {
+            self.detected_ms.pop_first();
+        }
+        self.last = last;
+    }
+
+    /// Removes the changes that silences withhold. An end is withheld only if its start was.
+    ///
+    /// An alert's own times can come from a device's clock, so they are compared with a silence
+    /// only if the time of detection is unknown.
     pub(super) fn remove_silenced(&mut self, silences: &Silences) {
+        let detections = &self.detected_ms;
+        let time_of = |position: u64, own_ms: u64| {
+            detections
+                .range(..=position)
+                .next_back()
+                .map_or(own_ms, |(_, time_ms)| *time_ms)
+        };
         let finished: BTreeSet<_> = self
-            .waiting()
-            .filter(|alert| silences.began_after(alert))
-            .map(|alert| (alert.key.clone(), alert.since))
+            .outboxes
+            .values()
+            .flat_map(|outbox| &outbox.queue)
+            .filter(|(_, alert)| !alert.is_firing() && silences.until(&alert.key).is_some())
+            .filter(|(position, end)| {
+                !silences.began_before(&end.key, time_of(*position, end.ended.unwrap_or(u64::MAX)))
+            })
+            .map(|(_, end)| (end.key.clone(), end.since))
             .collect();
         let withheld = &mut self.withheld;
-        let mut is_sent = |alert: &Alert| {
-            let is_muted =
-                silences.mutes(alert) && !finished.contains(&(alert.key.clone(), alert.since));
-            let has_withheld_start = withheld.remove(&alert.key) == Some(alert.since);
+        let mut is_sent = |position: u64, alert: &Alert| {
+            let since = alert.since;
+            let start = withheld.remove(&alert.key);
             if !alert.is_firing() {
-                return !(is_muted && has_withheld_start);
+                return !start.is_some_and(|start| {
+                    start.since == since && silences.began_before(&alert.key, start.detected_ms)
+                });
             }
+            let is_muted = silences.mutes(alert) && !finished.contains(&(alert.key.clone(), since));
             if is_muted && withheld.len() < FIRING_MAX {
-                withheld.insert(alert.key.clone(), alert.since);
+                let detected_ms = time_of(position, since);
+                withheld.insert(alert.key.clone(), WithheldStart { since, detected_ms });
             }
             !is_muted
         };
         for outbox in self.outboxes.values_mut() {
-            outbox.queue.retain(|(_, alert)| is_sent(alert));
+            outbox
+                .queue
+                .retain(|(position, alert)| is_sent(*position, alert));
         }
     }
 

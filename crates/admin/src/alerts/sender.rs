@@ -3,6 +3,7 @@
 //! Retries alternate with first attempts, and each kind has its own pause and size limit. An alert
 //! on which the receiver fails therefore does not keep the others from being sent.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +11,17 @@ use hyper::StatusCode;
 use menzil_backup::{Monitor, Relation};
 use menzil_base::host::node_name;
 use menzil_base::log;
+use menzil_core::Shard;
 use menzil_node::driver::Node;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::alert::{Alert, Status, calendar_ms, json_name};
 use super::batch::Batch;
 use super::key::{Key, Scope};
 use super::pace::{LONG_PAUSE, Pace, Priority, SHORT_PAUSE};
 use super::refusals::Refusals;
+use super::silences::Silences;
 use super::webhook::{self, Failure};
 use super::{Alerts, chat};
 use crate::doctor::Doctor;
@@ -31,6 +35,8 @@ const BATCH_BYTES_MIN: usize = 8 << 10;
 const REPORTED_FAILURES: u32 = 3;
 /// How long a starting server waits to learn from its backup store whether it was replaced.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stopping server waits for the receiver.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Sender<'a> {
     alerts: &'a Alerts,
@@ -38,6 +44,8 @@ struct Sender<'a> {
     doctor: &'a Doctor,
     backup: &'a Monitor,
     started_at: Instant,
+    /// Whether a client has published to this process. The counters end with their shards.
+    has_publishes: bool,
     pace: Pace,
     refusals: Refusals,
     first_attempts: Limits,
@@ -81,6 +89,7 @@ pub(super) async fn send_loop(
         doctor,
         backup,
         started_at: Instant::now(),
+        has_publishes: false,
         pace: Pace::default(),
         refusals: Refusals::default(),
         first_attempts: limits(),
@@ -91,6 +100,7 @@ pub(super) async fn send_loop(
     };
     let mut prefers_retry = false;
     loop {
+        sender.detect_publishes();
         // Both kinds are judged at the same time, so that the preferred one gets the next request.
         let now = Instant::now();
         let mut is_idle = true;
@@ -111,6 +121,32 @@ pub(super) async fn send_loop(
         } else {
             sleep(SHORT_PAUSE).await;
         }
+    }
+}
+
+/// Sends the end of `backup_replaced`, because stopping the server is its fix, and no other server
+/// knows of it. The end is not recorded, so a server that runs again repeats the start.
+pub(super) async fn end_replacement(alerts: &Alerts, node: &Arc<Node>) {
+    let kind = json_name(Kind::BackupReplaced);
+    let silences = Silences::read(node);
+    let ends: Vec<_> = alerts
+        .tracker
+        .lock()
+        .firing()
+        .filter(|alert| alert.kind == kind)
+        .map(|alert| Alert {
+            status: Status::Resolved,
+            ended: Some(calendar_ms(node)),
+            ..alert.clone()
+        })
+        .filter(|end| !silences.mutes(end))
+        .collect();
+    if ends.is_empty() {
+        return;
+    }
+    let result = timeout(STOP_TIMEOUT, webhook::post(node, &chat::body(&ends))).await;
+    if !matches!(result, Ok(Ok(()))) {
+        log::warn("cannot send the end of backup_replaced to alert_url", &[]);
     }
 }
 
@@ -183,13 +219,32 @@ impl Sender<'_> {
         Step::Requested
     }
 
-    /// A replaced server has outdated data, so it sends only the alerts of its node. The others
-    /// keep waiting, because clients can return to it.
+    /// A replaced server has outdated data. Until a client publishes to it, it sends only the
+    /// problems of its node and cluster that this process has found.
     fn collect(&self, is_wanted: &dyn Fn(&Key) -> bool, bytes_max: usize, turn: usize) -> Batch {
-        let is_current = !self.may_be_replaced();
-        let is_own = |key: &Key| matches!(key.scope(), Scope::Node(name) if name == node_name());
-        let is_sent = |key: &Key| is_wanted(key) && (is_current || is_own(key));
+        if self.has_publishes || !self.may_be_replaced() {
+            return Batch::collect(self.alerts, self.node, is_wanted, bytes_max, turn);
+        }
+        let own: BTreeSet<_> = self
+            .alerts
+            .tracker
+            .lock()
+            .entries
+            .iter()
+            .filter(|(key, entry)| entry.is_observed && !matches!(key.scope(), Scope::Vhost(_)))
+            .map(|(key, _)| key.clone())
+            .collect();
+        let is_sent = |key: &Key| is_wanted(key) && own.contains(key);
         Batch::collect(self.alerts, self.node, &is_sent, bytes_max, turn)
+    }
+
+    fn detect_publishes(&mut self) {
+        if !self.has_publishes && !self.node.settings.backup_url.is_empty() {
+            self.has_publishes = self.node.shards.all().any(|shard| {
+                let counters = shard.inspect(Shard::counters);
+                counters.published > counters.wills
+            });
+        }
     }
 
     fn may_be_replaced(&self) -> bool {

@@ -57,8 +57,8 @@ impl Silences {
         self.covering(key).map(|silence| silence.until).max()
     }
 
-    /// Whether a start or an end is withheld. The end of an alert that began before its silence is
-    /// sent, because the receiver has the start.
+    /// Whether a start, or the end of a finding, is withheld. The end of one that began before its
+    /// silence is sent, because the receiver has the start.
     pub(super) fn mutes(&self, alert: &Alert) -> bool {
         self.covering(&alert.key)
             .any(|silence| alert.is_firing() || alert.since > silence.since)
@@ -68,14 +68,9 @@ impl Silences {
         alert.is_firing() && self.mutes(alert)
     }
 
-    /// Whether an alert had ended before its silences began, so that its start is not withheld.
-    pub(super) fn began_after(&self, alert: &Alert) -> bool {
-        let first = self.covering(&alert.key).map(|silence| silence.since).min();
-        !alert.is_firing()
-            && alert
-                .ended
-                .zip(first)
-                .is_some_and(|(ended, since)| ended <= since)
+    /// Whether an alert has a silence that began before a time on the server's clock.
+    pub(super) fn began_before(&self, key: &Key, time_ms: u64) -> bool {
+        self.covering(key).any(|silence| silence.since < time_ms)
     }
 
     fn covering(&self, key: &Key) -> impl Iterator<Item = &Silence> {

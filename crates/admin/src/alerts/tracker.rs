@@ -162,7 +162,7 @@ impl Tracker {
                 continue;
             }
             if entry.delivered.is_none()
-                && (silences.until(&alert.key).is_none() || silences.began_after(alert))
+                && !silences.began_before(&alert.key, alert.ended.unwrap_or(u64::MAX))
             {
                 pending.push(Alert {
                     status: Status::Firing,
@@ -193,7 +193,7 @@ impl Tracker {
 impl Entry {
     /// A failure of `alert_url` is not sent to it, because it would arrive only after its end.
     pub(super) fn is_for_url(&self) -> bool {
-        self.alert.kind != "alert_delivery"
+        self.alert.kind != "alert_delivery" || self.alert.object != "alert_url"
     }
 
     pub(super) fn is_finished(&self) -> bool {

@@ -62,8 +62,14 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
             "This server shares its backup_url, and a restore does not take its backup by default",
         ),
     };
+    let hold = if rival.relation == Relation::Replaced {
+        " Unless a client has published to this server since it started, the alerts of its virtual \
+         hosts are not sent to `alert_url`."
+    } else {
+        ""
+    };
     let text = format!(
-        "{problem}: {} also has {}.",
+        "{problem}: {} also has {}.{hold}",
         quoted(url),
         rival.description.replace('`', "'")
     );

@@ -16,6 +16,7 @@ use menzil_node::driver::Node;
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::{Audience, Report};
 use super::words::{format_count, format_duration, quoted, shell_quote};
+use crate::alerts::peers::missing_url_findings;
 use crate::cluster_status::{
     self, ClusterStatus, GroupState, GroupStatus, NodeStatus, PartlyConfiguredLink, Reports,
 };
@@ -59,6 +60,9 @@ impl ClusterCheck {
                 report.add(Audience::MonitoringUsers, finding);
             }
             self.problems.insert(key, found_ms);
+        }
+        for finding in missing_url_findings(node, cluster) {
+            report.add(Audience::MonitoringUsers, finding);
         }
         for link in cluster_status::partly_configured_links(node, cluster) {
             report.add(Audience::MonitoringUsers, partial_link_finding(&link));

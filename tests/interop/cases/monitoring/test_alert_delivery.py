@@ -202,7 +202,7 @@ def test_a_silence_keeps_the_waiting_start_of_an_earlier_excursion(node, receive
     assert [alert["status"] for alert in receiver.alerts(WARM)] == ["firing", "resolved"]
 
 
-def test_a_replaced_server_sends_only_the_alerts_of_its_node(receiver, tmp_path):
+def test_a_replaced_server_holds_alerts_until_a_client_publishes(receiver, tmp_path):
     with contextlib.ExitStack() as stack:
         servers, store = Servers(stack), Directory(tmp_path / "store")
         receiver.status = lambda _: 503
@@ -221,6 +221,19 @@ def test_a_replaced_server_sends_only_the_alerts_of_its_node(receiver, tmp_path)
         old.start()
         receiver.wait("node:old:backup_replaced")
         assert not receiver.alerts("vhost:")
+        # An unroutable message is not stored, so the backups do not show it.
+        old.api().post("mqtt/publish/%2F", {"topic": "other", "payload": "", "qos": 0})
+        receiver.wait(WARM)
+        old.stop()
+        receiver.wait("node:old:backup_replaced", "resolved")
+
+
+def test_a_node_without_the_url_is_reported(receiver):
+    with Cluster(1, [f"alert_url={receiver.url}"]) as cluster:
+        first = cluster.leader()
+        cluster.settings = []
+        second = cluster.join()
+        assert receiver.wait(f"node:{first.name}:alert_delivery")["object"] == second.name
 
 
 def test_the_text_names_each_field_of_a_key(node, receiver):
@@ -367,13 +380,14 @@ def test_the_alert_of_a_session_is_short_and_needs_the_monitoring_tag(node, rece
     assert "mqtt_session_drops" in str(users[1].get("doctor"))
 
 
-def test_a_silence_withholds_an_end_only_with_its_start(node, receiver):
+@pytest.mark.parametrize("clock_offset", [240, -3600])
+def test_a_silence_withholds_an_end_only_with_its_start(node, receiver, clock_offset):
     api = node(alert_url=receiver.url).api()
     api.put("ingest-rules/%2F/readings", {**RULE, "time_field": "time"})
-    ahead = int(time.time()) + 240
+    device_time = int(time.time()) + clock_offset
 
     def send(device, celsius, second):
-        payload = json.dumps({"celsius": celsius, "time": ahead + second})
+        payload = json.dumps({"celsius": celsius, "time": device_time + second})
         api.post("mqtt/publish/%2F", {"topic": f"cold/{device}", "payload": payload, "qos": 1})
 
     send("a", 12, 0)
