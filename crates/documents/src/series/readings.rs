@@ -191,8 +191,13 @@ impl<'a> DocumentReader<'a> {
         on_skip: Option<OnSkip<'b>>,
     ) -> i64 {
         let mut times = Times::default();
+        // A document that was stored before the rule had `senml` keeps its fields and its time.
+        let is_senml = self.rule.senml == Some(true);
+        let is_record = is_senml && self.row.doc.contains(r#""_senml":"#);
+        let has_time_field = is_record || (!is_senml && self.rule.time_field.is_some());
         let mut values = Values {
             rule: self.rule,
+            is_record,
             is_split_at_path: on_skip.is_some()
                 && self.rule.has_split_path
                 && self.row.doc.contains(r#""_element":"#),
@@ -211,7 +216,7 @@ impl<'a> DocumentReader<'a> {
             values.add_record();
         }
 
-        let time = if self.is_time_outdated && self.rule.time_field.is_some() {
+        let time = if self.is_time_outdated && has_time_field {
             times.own
         } else {
             times
@@ -282,6 +287,8 @@ struct Record {
 /// Turns the leaves of a document into readings.
 struct Values<'a> {
     rule: &'a ReadingRule,
+    /// Whether the document is read as a resolved record of RFC 8428.
+    is_record: bool,
     /// Whether the rule's `split_path` has found an array. It is set only with `on_skip`.
     is_split_at_path: bool,
     on_reading: &'a mut dyn FnMut(&str, f64),
@@ -293,7 +300,7 @@ struct Values<'a> {
 impl Values<'_> {
     fn add_leaf(&mut self, path: &str, leaf: Leaf<'_>) {
         let rule = self.rule;
-        if rule.senml == Some(true) {
+        if self.is_record {
             match (path, leaf) {
                 (senml::FIELD, Leaf::Text(field)) => field.clone_into(&mut self.record.field),
                 (senml::VALUE, _) => self.record.value = leaf.to_number(),

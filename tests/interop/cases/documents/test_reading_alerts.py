@@ -138,6 +138,46 @@ def test_a_renamed_device_is_silent_until_it_reports_under_its_new_name(node, si
     assert len(excursions(api, "dead")) == 5
 
 
+def report_until_silent(own, topic, name, **fields):
+    send(own, [(topic, json.dumps({"celsius": 4} | fields).encode())])
+    until(lambda: name in firing_topics(own.api(), "dead"))
+
+
+def test_another_device_on_its_topic_does_not_hide_a_dead_device(node):
+    alerts = [DEAD | {"silent_seconds": 1}]
+    own = start(node, alerts=alerts, device_field="id")
+    report_until_silent(own, "cold/g", "cold/g/1", id=1, name="f1")
+    report_until_silent(own, "cold/g", "cold/g/2", id=2)
+    report_until_silent(own, "cold/g", "cold/g/3", id=3, name="f1.door")
+    own.api().put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "name"})
+    report_until_silent(own, "cold/g", "cold/g/f1/door", id=4, name="f1/door")
+    assert firing_topics(own.api(), "dead") == ["cold/g/1", "cold/g/2", "cold/g/3", "cold/g/f1/door"]
+
+
+def test_a_completed_rename_outlasts_another_change_and_the_new_series(node, sink):
+    alerts = [DEAD | {"silent_seconds": 1}]
+    own = start(node, sink, alerts=alerts)
+    api = own.api()
+    report_until_silent(own, "cold/a", "cold/a")
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "id"})
+    report_until_silent(own, "cold/a", "cold/a/7", id=7)
+    api.put("ingest-rules/%2F/readings", RULE | {"alerts": alerts, "device_field": "name"})
+    correct(api, DELETE_SERIES, {"topic": "cold/a/7"})
+    report_until_silent(own, "cold/b", "cold/b")
+    assert firing_topics(api, "dead") == ["cold/b"]
+    report_until_silent(own, "cold/a", "cold/a")
+
+
+def test_a_rebuild_with_senml_keeps_the_readings_and_times_of_earlier_documents(node, sink):
+    own = start(node, sink)
+    api = own.api()
+    send(own, [("cold/a", json.dumps({"ts": at(0), "v": 4}).encode())])
+    before = until(lambda: api.get(AT, field="v", step="1h"))
+    api.put("ingest-rules/%2F/readings", RULE | {"senml": True, "time_field": None})
+    correct(api, REBUILD)
+    until(lambda: api.request("GET", AT, field="v", step="1h").json == before)
+
+
 def test_a_new_binding_key_withdraws_only_the_devices_that_it_excludes(node):
     rule = {"topic": None, "exchange": "amq.topic", "alerts": [WARM, DEAD | {"silent_seconds": 1}]}
     own = start(node, **rule, binding_key="cold.*")

@@ -1,6 +1,7 @@
 //! Decides for each device what a change of the rules means for its alerts.
 //!
-//! Invariant: a renamed device can be silent under its old name until it reports under a new one.
+//! Invariant: an old name can be silent until a later reading is known to come from its device.
+//! Names are compared whole, and an expired document proves nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -13,6 +14,7 @@ use super::table::sql_list;
 use super::uncounted::RecentArrivals;
 use crate::Error;
 use crate::document::{Row, filter_matches, key_matches, leaves};
+use crate::series::reading_rule::ReadingRule;
 use crate::series::tables::Tables;
 use crate::series::{State, readings};
 
@@ -39,12 +41,24 @@ pub(super) struct NamingHistory(BTreeMap<String, Vec<(u64, Vec<Reader>)>>);
 
 /// What a change of readers does to a series.
 #[derive(PartialEq)]
-enum Outcome<'a> {
+enum Outcome {
     Unchanged,
     /// The rule no longer gets its messages.
     Unselected,
-    /// The messages with this topic are read differently.
-    Changed(&'a str),
+    /// Its messages are read differently.
+    Changed {
+        /// Whether its name was the topic of its messages, without a device.
+        was_whole_topic: bool,
+    },
+}
+
+/// Why a name cannot be silent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Forgotten {
+    /// The rule no longer gets its messages.
+    Unselected,
+    /// Its device has reported under a new name.
+    Renamed,
 }
 
 impl Reader {
@@ -101,7 +115,7 @@ impl NamingHistory {
 pub(super) fn is_outdated(run: &Run, old: &Definition, new: &Definition) -> bool {
     if run.condition.silence_ms().is_some() {
         // A silent device of another rule may now belong to this one.
-        return !run.is_excursion;
+        return !run.is_excursion && !run.is_renamed;
     }
     compare(&run.topic, &old.readers, &new.readers) != Outcome::Unchanged
 }
@@ -114,9 +128,9 @@ pub(super) fn forgotten_topics<'a>(
     definition: &Definition,
     recent: Option<&RecentArrivals>,
     devices: impl Iterator<Item = (&'a str, i64)>,
-) -> Result<HashSet<String>, Error> {
-    let mut forgotten = HashSet::new();
-    let mut renamed = Vec::new();
+) -> Result<HashMap<String, Forgotten>, Error> {
+    let mut forgotten = HashMap::new();
+    let mut candidates = Vec::new();
     let mut devices = devices.peekable();
     if devices.peek().is_none() {
         return Ok(forgotten);
@@ -132,66 +146,89 @@ pub(super) fn forgotten_topics<'a>(
                 )
             },
         );
-        match outcome {
+        let was_whole_topic = match outcome {
             // The change can be older than the alert.
-            Outcome::Unchanged if state.details.rules.may_rename(last_id.cast_unsigned()) => {
-                renamed.push(Renamed {
-                    topic,
-                    message_topic: None,
-                    last_id,
-                    change_id: last_id,
-                });
-            }
-            Outcome::Unchanged => {}
+            Outcome::Unchanged if state.details.rules.may_rename(last_id.cast_unsigned()) => false,
+            Outcome::Unchanged => continue,
             Outcome::Unselected => {
-                forgotten.insert(topic.to_owned());
+                forgotten.insert(topic.to_owned(), Forgotten::Unselected);
+                continue;
             }
-            Outcome::Changed(prefix) => renamed.push(Renamed {
-                topic,
-                message_topic: Some(prefix),
-                last_id,
-                change_id,
-            }),
-        }
+            Outcome::Changed { was_whole_topic } => was_whole_topic,
+        };
+        candidates.push(Candidate {
+            topic,
+            was_whole_topic,
+            last_id,
+            change_id,
+        });
     }
-
-    let names = present_names(tables, &state, &definition.readers, &renamed)?;
-    let mut candidates = Vec::new();
-    for device in &renamed {
-        let mut names = names
-            .get(&device.last_id)
-            .cloned()
-            .unwrap_or_else(|| Vec::from_iter(device.message_topic.map(with_dots)));
-        if device.message_topic.is_none() {
-            names.retain(|name| *name != with_dots(device.topic));
-        }
-        candidates.extend(names.into_iter().map(|name| (device, name)));
-    }
-    if candidates.is_empty() {
-        return Ok(forgotten);
-    }
-    let wanted = candidates.iter().map(|(_, name)| with_dots(name)).collect();
-    let last_ids = last_ids_by_prefix(tables, definition, recent, &wanted)?;
-    for (device, name) in candidates {
-        if last_ids.get(&name) > Some(&device.change_id) {
-            forgotten.insert(device.topic.to_owned());
-        }
+    for topic in renamed_topics(tables, &state, definition, recent, &candidates)? {
+        forgotten.insert(topic.to_owned(), Forgotten::Renamed);
     }
     Ok(forgotten)
 }
 
+/// Returns the old names of the devices that have reported since their change.
+fn renamed_topics<'a>(
+    tables: &mut Tables<'_>,
+    state: &State,
+    definition: &Definition,
+    recent: Option<&RecentArrivals>,
+    devices: &[Candidate<'a>],
+) -> Result<Vec<&'a str>, Error> {
+    let names = present_names(tables, state, &definition.readers, devices)?;
+    let mut by_name = Vec::new();
+    let mut by_topic = Vec::new();
+    for device in devices {
+        let own = names.get(&device.last_id).map_or(&[][..], Vec::as_slice);
+        if own.is_empty() && device.was_whole_topic {
+            by_topic.push((device, device.topic));
+        }
+        let new_names = own.iter().filter(|name| *name != device.topic);
+        by_name.extend(new_names.map(|name| (device, name.as_str())));
+    }
+    let wanted: HashSet<_> = by_name
+        .iter()
+        .chain(&by_topic)
+        .map(|(_, name)| *name)
+        .collect();
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let arrivals = last_arrivals(tables, recent, |topic, field| {
+        definition.selects_field(field) && prefixes(topic).any(|prefix| wanted.contains(prefix))
+    })?;
+    let last_ids: HashMap<_, _> = arrivals
+        .into_iter()
+        .filter_map(|(topic, own)| Some((topic, own.iter().max()?.id)))
+        .collect();
+    by_name.retain(|(device, name)| last_ids.get(*name) > Some(&device.change_id));
+    if !by_topic.is_empty() {
+        let ids: Vec<_> = last_ids.into_values().collect();
+        let last_ids = last_ids_by_message_topic(tables, &ids)?;
+        by_topic.retain(|(device, topic)| last_ids.get(*topic) > Some(&device.change_id));
+    }
+    Ok(by_name
+        .iter()
+        .chain(&by_topic)
+        .map(|(device, _)| device.topic)
+        .collect())
+}
+
 /// A device that has not reported under its old name since that may have changed.
-struct Renamed<'a> {
+struct Candidate<'a> {
     topic: &'a str,
-    /// This is `None` if only the last document can show that the name has changed.
-    message_topic: Option<&'a str>,
+    /// Whether every message with this topic is known to have counted for the old name.
+    was_whole_topic: bool,
     last_id: i64,
     /// The collection's last document before the change, or else `last_id`.
     change_id: i64,
 }
 
 /// A series does not record where its device's name begins, so every prefix is considered.
-fn compare<'a>(topic: &'a str, old: &[Reader], new: &[Reader]) -> Outcome<'a> {
+fn compare(topic: &str, old: &[Reader], new: &[Reader]) -> Outcome {
     let (Some(old_own), Some(new_own)) = (old.last(), new.last()) else {
         return Outcome::Unchanged;
     };
@@ -220,7 +257,9 @@ fn compare<'a>(topic: &'a str, old: &[Reader], new: &[Reader]) -> Outcome<'a> {
             (Some(_), None) | (None, Some(_)) => false,
         };
         if !after.continues(before) || !mqtt_continues {
-            return Outcome::Changed(prefix);
+            return Outcome::Changed {
+                was_whole_topic: !has_devices,
+            };
         }
         outcome = Outcome::Unchanged;
     }
@@ -235,9 +274,9 @@ fn mqtt_reader<'a>(readers: &'a [Reader], topic: &str) -> Option<&'a Reader> {
     })
 }
 
-/// Returns the form that a topic name and its routing key have in common.
-fn with_dots(topic: &str) -> String {
-    topic.replace('/', ".").replace("%2E", ".")
+/// Returns the routing key of an MQTT topic name.
+fn routing_key(topic: &str) -> String {
+    topic.replace('.', "%2E").replace('/', ".")
 }
 
 /// Returns the MQTT topic name of a routing key.
@@ -255,7 +294,7 @@ fn present_names(
     tables: &mut Tables<'_>,
     state: &State,
     readers: &[Reader],
-    devices: &[Renamed<'_>],
+    devices: &[Candidate<'_>],
 ) -> Result<HashMap<i64, Vec<String>>, Error> {
     let (text, _) = tables.document_sql();
     let mut names = HashMap::new();
@@ -279,73 +318,53 @@ fn present_names(
     Ok(names)
 }
 
-/// Returns the names that a document's message would get, as keys of [`last_ids_by_prefix`].
+/// Returns the names that a document's message would get. A rule whose device field the document
+/// lacks gives it none.
 fn names_of(mut row: Row, state: &State, readers: &[Reader]) -> Vec<String> {
     let rules = state.details.rules.rules_of(row.id).unwrap_or_default();
-    let name_from = |row: &Row, exchange: Option<&str>| {
-        rules
-            .iter()
-            .find(|rule| {
-                rule.exchange.as_deref() == exchange && key_matches(&rule.filter, &row.topic)
-            })
-            .map_or_else(
-                || row.topic.clone(),
-                |rule| readings::series_topic(row, rule).into_owned(),
-            )
+    let name_from = |row: &Row, rule: Option<&ReadingRule>| {
+        let rule = rule?;
+        let name = readings::series_topic(row, rule);
+        (rule.device_field.is_none() || name != row.topic).then(|| name.into_owned())
     };
+    let own_rule = ReadingRule::find(rules, &row);
     let exchange = readers.last().and_then(|own| own.exchange.as_deref());
     let has_key = leaves::text_at(&row.doc, "_exchange").is_some();
-    let has_mqtt_reader = mqtt_reader(readers, &row.topic).is_some();
-    if exchange.is_some() && !has_key && !has_mqtt_reader {
-        return vec![with_dots(&name_from(&row, exchange))];
-    }
-    let mut names = vec![with_dots(&readings::topic(&row, state))];
-    if has_key && has_mqtt_reader {
+    let mut names = Vec::from_iter(name_from(&row, own_rule));
+    if has_key && (exchange.is_none() || mqtt_reader(readers, &row.topic).is_some()) {
         // The document does not record whether it was published with MQTT.
         row.topic = topic_name(&row.topic);
-        names.push(name_from(&row, None));
+        let rule = rules
+            .iter()
+            .find(|rule| rule.exchange.is_none() && filter_matches(&rule.filter, &row.topic));
+        names.extend(name_from(&row, rule));
+    } else if !has_key && exchange.is_some() && own_rule.is_none() {
+        row.topic = routing_key(&row.topic);
+        let rule = rules.iter().find(|rule| {
+            rule.exchange.as_deref() == exchange && key_matches(&rule.filter, &row.topic)
+        });
+        names.extend(name_from(&row, rule));
     }
     names
 }
 
-/// Returns the last document with the alert's field for at least the wanted topics, also under their
-/// form with dots. A topic includes its devices, but not the messages with longer topics.
-fn last_ids_by_prefix(
+/// Returns the highest of the ids for each topic of the documents that still exist.
+fn last_ids_by_message_topic(
     tables: &mut Tables<'_>,
-    definition: &Definition,
-    recent: Option<&RecentArrivals>,
-    wanted: &HashSet<String>,
+    ids: &[i64],
 ) -> Result<HashMap<String, i64>, Error> {
-    let arrivals = last_arrivals(tables, recent, |topic, field| {
-        definition.selects_field(field)
-            && prefixes(topic).any(|prefix| wanted.contains(&with_dots(prefix)))
-    })?;
-    let devices: Vec<_> = arrivals
-        .iter()
-        .filter_map(|(topic, own)| Some((topic, own.iter().max()?.id)))
-        .collect();
-    let mut ids = HashMap::new();
-    for devices in devices.chunks(DOCUMENTS_PER_SELECT) {
+    let mut last_ids = HashMap::new();
+    for ids in ids.chunks(DOCUMENTS_PER_SELECT) {
         let select = format!(
             "SELECT id, topic FROM {} WHERE id IN ({})",
             tables.db.table(tables.name.as_str()),
-            sql_list(devices.iter().map(|(_, id)| *id))
+            sql_list(ids.iter().copied())
         );
-        let mut lengths = HashMap::new();
         tables.db.select(&select, None, &mut |row| {
-            lengths.insert(row.integer(0)?, row.text(1)?.len());
+            let id = last_ids.entry(row.text(1)?.to_owned()).or_insert(0_i64);
+            *id = row.integer(0)?.max(*id);
             Ok(())
         })?;
-        for &(topic, last_id) in devices {
-            let length_min = lengths.get(&last_id).copied().unwrap_or(0);
-            let keys = prefixes(topic)
-                .take_while(|prefix| prefix.len() >= length_min)
-                .flat_map(|prefix| [prefix.to_owned(), with_dots(prefix)]);
-            for key in keys {
-                let id = ids.entry(key).or_default();
-                *id = last_id.max(*id);
-            }
-        }
     }
-    Ok(ids)
+    Ok(last_ids)
 }

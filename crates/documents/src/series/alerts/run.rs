@@ -26,6 +26,9 @@ pub(super) struct Run {
     pub(super) is_excursion: bool,
     /// Whether readings that could have changed the span were unavailable.
     pub(super) is_approximate: bool,
+    /// Whether the row only records that the device has reported under a new name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_renamed: bool,
     /// The positions of the excursion's start and end in the feed, or 0.
     pub(super) raised: u64,
     pub(super) resolved: u64,
@@ -78,6 +81,7 @@ impl Run {
             span,
             is_excursion: false,
             is_approximate: false,
+            is_renamed: false,
             raised: 0,
             resolved: 0,
             revision: id,
@@ -85,6 +89,12 @@ impl Run {
             deleted_ids: Vec::new(),
             clock: None,
         }
+    }
+
+    /// Makes a new run the record of a completed rename.
+    pub(super) fn into_renamed(mut self) -> Self {
+        self.is_renamed = true;
+        self
     }
 
     pub(super) fn is_firing(&self) -> bool {

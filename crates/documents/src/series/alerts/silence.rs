@@ -1,14 +1,14 @@
 //! Starts and ends the silences of devices, by the arrival times of their series.
 //!
-//! The silence of another rule's device is stored as a run that is no excursion, because the
-//! documents that show its rule can expire.
+//! The silence of another rule's device, or of a device's old name, is stored as a run that is no
+//! excursion, because the documents that show its rule or its new name can expire.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
-use super::renaming::forgotten_topics;
+use super::renaming::{Forgotten, forgotten_topics};
 use super::run::{Run, Span};
 use super::state::AlertState;
 use super::table::sql_list;
@@ -71,7 +71,7 @@ impl Series<'_> {
 pub(super) fn end_runs(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
-    runs: &mut [Run],
+    runs: &mut Vec<Run>,
     recent: Option<&RecentArrivals>,
     now: i64,
 ) -> Result<(), Error> {
@@ -120,7 +120,7 @@ pub(super) fn end_runs(
 fn withdraw_forgotten(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
-    runs: &mut [Run],
+    runs: &mut Vec<Run>,
     recent: Option<&RecentArrivals>,
     now: i64,
 ) -> Result<(), Error> {
@@ -133,11 +133,19 @@ fn withdraw_forgotten(
             .filter(|run| is_silence(run))
             .map(|run| (run.topic.as_str(), run.span.first.id));
         let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, devices)?;
-        for run in &mut *runs {
-            if is_silence(run) && forgotten.contains(&run.topic) {
-                run.withdraw(now, alerts);
+        let mut renamed = Vec::new();
+        for run in runs.iter_mut().filter(|run| is_silence(run)) {
+            let Some(&reason) = forgotten.get(&run.topic) else {
+                continue;
+            };
+            if reason == Forgotten::Renamed {
+                renamed.push(
+                    Run::new(number, &definition, &run.topic, run.span, alerts).into_renamed(),
+                );
             }
+            run.withdraw(now, alerts);
         }
+        runs.extend(renamed);
     }
     Ok(())
 }
@@ -154,6 +162,7 @@ fn start_silences(
 ) -> Result<(Vec<Run>, i64), Error> {
     let known: HashSet<_> = runs
         .iter()
+        .filter(|run| run.span.end.is_none())
         .map(|run| (run.definition, run.topic.as_str()))
         .collect();
     let counted_id = tables.existing_state()?.counted_id;
@@ -180,9 +189,20 @@ fn start_silences(
             .iter()
             .filter_map(|(topic, arrivals)| Some((topic.as_str(), arrivals.iter().max()?.id)));
         let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, last_ids)?;
-        devices.retain(|topic, _| !forgotten.contains(topic));
+        devices.retain(|topic, _| forgotten.get(topic) != Some(&Forgotten::Unselected));
         for (topic, arrivals) in devices {
             let mut last = arrivals.iter().copied().max().unwrap_or_default();
+            let is_full = (started.len() + silent.len()) as u64 >= rows_max;
+            if forgotten.contains_key(&topic) {
+                if is_full {
+                    next_due = next_due.min(coverage.to);
+                } else {
+                    let span = Span::new(to_reading(last));
+                    started
+                        .push(Run::new(number, &definition, &topic, span, alerts).into_renamed());
+                }
+                continue;
+            }
             last = last.max(Arrival::from_id(unread_id.cast_signed()));
             if last.time > now + CLOCK_TOLERANCE_MS {
                 // The clock has been set back since, which takes a restart or a new leader.
@@ -190,7 +210,7 @@ fn start_silences(
             }
             let span = Span::new(to_reading(last));
             let due = alerts.uptime.due(number, length, span.first.time);
-            if due > coverage.to || (started.len() + silent.len()) as u64 >= rows_max {
+            if due > coverage.to || is_full {
                 next_due = next_due.min(due);
                 continue;
             }
