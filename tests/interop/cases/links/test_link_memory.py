@@ -2,6 +2,7 @@
 
 import pytest
 
+from management import message
 from mqtt_node import node  # noqa: F401
 from support.links import Site
 from support.polling import until
@@ -59,3 +60,18 @@ def test_the_memory_alarm_does_not_block_the_shovels_that_cause_it(node):
     here.api.delete("policies/%2F/full")
     until(lambda: here.length("to") == len(names))
     until(lambda: not has_alarm(here))
+
+
+def test_the_alarm_leaves_room_for_buffers_beside_a_blocked_backlog(node):
+    here = Site(node(memory_high_watermark="64MiB", paging_bytes_max="1MiB"))
+    here.declare("abandoned")
+
+    def is_blocked():
+        response = here.api.request("POST", "exchanges/%2F/amq.default/publish", message("abandoned", "x" * 500_000))
+        return response.status != 200
+
+    until(is_blocked, pause=0.05)
+    used = here.api.get("watermarks")["memory_used"]
+    for excess_mib, alarms in (8, []), (36, ["memory"]):
+        here.api.put("watermarks", {"memory_high_watermark": used - (excess_mib << 20)})
+        assert here.api.get("watermarks")["alarms"] == alarms
