@@ -164,7 +164,8 @@ impl Socket {
             self.silent_ticks += 1;
             // Any other output also shows the broker that the client is alive.
             if self.output.is_empty() {
-                self.output.extend(*frame);
+                // A new buffer frees the memory of an idle connection.
+                self.output = frame.to_vec();
             }
         }
         if self.silent_ticks <= self.silent_ticks_max {

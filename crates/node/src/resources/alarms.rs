@@ -341,6 +341,8 @@ pub(crate) struct Watermarks {
     /// When to read the total memory again, because a container may be resized.
     pub(crate) memory_total_refresh_at: Instant,
     pub(crate) trimmer: HeapTrimmer,
+    /// Whether a backlog has been blocked since memory use came near the watermark.
+    pub(crate) has_blocked_near_limit: bool,
 }
 
 impl Alarms {
@@ -372,6 +374,7 @@ impl Watermarks {
             memory_total: 0,
             memory_total_refresh_at: Instant::now(),
             trimmer: HeapTrimmer::new(),
+            has_blocked_near_limit: false,
         }
     }
 }

@@ -71,6 +71,10 @@ def test_the_alarm_leaves_room_for_buffers_beside_a_blocked_backlog(node):
         return response.status != 200
 
     until(is_blocked, pause=0.05)
+    # The buffers remain after the block has ended.
+    limit = {"max-length": here.length("abandoned")}
+    here.api.put("policies/%2F/limit", {"pattern": "abandoned", "definition": limit})
+    until(lambda: not is_blocked())
     used = here.api.get("watermarks")["memory_used"]
     for excess_mib, alarms in (8, []), (36, ["memory"]):
         here.api.put("watermarks", {"memory_high_watermark": used - (excess_mib << 20)})

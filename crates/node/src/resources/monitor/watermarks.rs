@@ -71,7 +71,9 @@ fn refresh_total_memory(watermarks: &mut Watermarks, node: &Node) {
 fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     let memory_total = watermarks.memory_total;
     let memory_limit = watermarks.memory.bytes(memory_total);
-    let alarm_bytes = memory_limit + exempt_bytes(node, memory_limit, memory_total);
+    watermarks.has_blocked_near_limit = node.alarms.is_memory_near_limit()
+        && (watermarks.has_blocked_near_limit || node.shards.all().any(|shard| shard.has_blocks()));
+    let alarm_bytes = memory_limit + exempt_bytes(watermarks, memory_limit);
     let disk_free_limit = watermarks.disk.bytes(memory_total);
 
     if let Some(cluster) = &node.cluster {
@@ -109,16 +111,13 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
 
 /// Returns how far memory use may exceed the watermark without an alarm. Blocking all publishers
 /// would free neither the messages of links nor the buffers that the journal keeps after a burst.
-fn exempt_bytes(node: &Node, watermark: u64, memory_total: u64) -> u64 {
+fn exempt_bytes(watermarks: &Watermarks, watermark: u64) -> u64 {
     let mut bytes = link_memory::link_bytes(watermark);
     // A blocked backlog leaves only the last margin, which can be too small for those buffers.
-    if watermark >= link_memory::WATERMARK_BYTES_MIN
-        && node.alarms.is_memory_near_limit()
-        && node.shards.all().any(|shard| shard.has_blocks())
-    {
+    if watermark >= link_memory::WATERMARK_BYTES_MIN && watermarks.has_blocked_near_limit {
         bytes += BUFFER_BYTES.saturating_sub(Margins::for_memory(watermark).blocking);
     }
-    bytes.min(memory_total.saturating_sub(watermark) / 4 * 3)
+    bytes.min(watermarks.memory_total.saturating_sub(watermark) / 4 * 3)
 }
 
 fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
