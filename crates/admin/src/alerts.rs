@@ -25,7 +25,6 @@ pub(crate) mod list;
 mod messages;
 mod outbox;
 mod pace;
-pub(crate) mod peers;
 mod reconciliation;
 mod refusals;
 mod sender;
@@ -70,7 +69,7 @@ impl Alerts {
         backup: Arc<Monitor>,
     ) {
         messages::register_service(&self, &node);
-        peers::register_service(&node);
+        crate::doctor::alert_urls::register_service(&node);
         tokio::join!(
             findings::observe_loop(&self, &node, &doctor),
             feeds::read_loop(&self, &node, &ingest),

@@ -8,6 +8,7 @@
 
 mod alarms;
 mod alert_fields;
+pub(crate) mod alert_urls;
 mod backup;
 mod backup_history;
 mod blocks;

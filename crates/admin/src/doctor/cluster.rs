@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_node::driver::Node;
 
+use super::alert_urls::missing_url_findings;
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::{Audience, Report};
 use super::words::{format_count, format_duration, quoted, shell_quote};
-use crate::alerts::peers::missing_url_findings;
 use crate::cluster_status::{
     self, ClusterStatus, GroupState, GroupStatus, NodeStatus, PartlyConfiguredLink, Reports,
 };

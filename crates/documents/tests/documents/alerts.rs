@@ -513,7 +513,8 @@ fn alerts_follow_clocks_that_step_and_stop() {
             let change = dice.u8(0..30);
             match change {
                 0 => {
-                    device.offset = dice.choice([0, 60, -3, -20, -60, -1_000_000]).unwrap() * MINUTE
+                    device.offset =
+                        dice.choice([0, 60, -3, -20, -60, -1_000_000]).unwrap() * MINUTE;
                 }
                 1 => device.is_stopped ^= true,
                 2 | 3 => device.is_warm ^= true,

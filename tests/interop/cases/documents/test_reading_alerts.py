@@ -138,7 +138,7 @@ def test_a_renamed_device_is_silent_until_it_reports_under_its_new_name(node, si
     assert len(excursions(api, "dead")) == 5
 
 
-def report_until_silent(own, topic, name, **fields):
+def report_until_silent(own, topic, name, /, **fields):
     send(own, [(topic, json.dumps({"celsius": 4} | fields).encode())])
     until(lambda: name in firing_topics(own.api(), "dead"))
 

@@ -11,7 +11,7 @@ use crate::finding::{Finding, Kind};
 const SERVICE: &str = "has-alert-url";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) fn register_service(node: &Node) {
+pub(crate) fn register_service(node: &Node) {
     if let Some(cluster) = &node.cluster {
         let has_url = !node.settings.alert_url.is_empty();
         cluster
@@ -21,7 +21,7 @@ pub(super) fn register_service(node: &Node) {
 }
 
 /// Reports the nodes that lack `alert_url`, if this one has it. Blocks the thread while it asks them.
-pub(crate) fn missing_url_findings(node: &Node, cluster: &Cluster) -> Vec<Finding> {
+pub(super) fn missing_url_findings(node: &Node, cluster: &Cluster) -> Vec<Finding> {
     if node.settings.alert_url.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_4) {
         return Vec::new();
     }
