@@ -9,8 +9,10 @@
 //!
 //! Invariants:
 //! - The sender reads only memory, so it needs no disk, database or quorum.
-//! - A start or an end is recorded as delivered only after the receiver has accepted it.
-//! - Once nothing changes, the receiver's last status of each unsilenced key is the listed one.
+//! - An unsilenced start or end waits until it is accepted, unless no node has a receiver.
+//! - Every alert of a request is in the ledger until its end is accepted.
+//! - A firing alert is sent again whenever the receiver may have another status for it.
+//! - A restore can lose a part of the ledger, so the receiver is told of each one.
 
 pub(crate) mod access;
 pub(crate) mod alert;
@@ -27,6 +29,8 @@ mod outbox;
 mod pace;
 mod reconciliation;
 mod refusals;
+mod restore;
+mod route;
 mod sender;
 pub(crate) mod silences;
 mod tracker;
@@ -53,6 +57,7 @@ pub(crate) struct Alerts {
     has_report: watch::Sender<bool>,
     feeds: Mutex<Vec<Arc<feeds::Feed>>>,
     ledger: ledger::Ledger,
+    pub(crate) route: route::Route,
     backend_queue: Mutex<messages::BackendQueue>,
     backend_wakeup: Notify,
     sender_wakeup: Notify,
@@ -69,8 +74,8 @@ impl Alerts {
         backup: Arc<Monitor>,
     ) {
         messages::register_service(&self, &node);
-        crate::doctor::alert_urls::register_service(&node);
         tokio::join!(
+            self.route.compare_loop(&node, &doctor),
             findings::observe_loop(&self, &node, &doctor),
             feeds::read_loop(&self, &node, &ingest),
             node.until_stopped(messages::backend_loop(&self, &node)),
@@ -85,7 +90,7 @@ impl Alerts {
         doctor: &Doctor,
         backup: &Monitor,
     ) {
-        if node.settings.alert_url.is_empty() {
+        if !self.route.wait_for_receiver(node).await {
             return;
         }
         tokio::join!(

@@ -8,7 +8,7 @@
 
 mod alarms;
 mod alert_fields;
-pub(crate) mod alert_urls;
+mod alert_urls;
 mod backup;
 mod backup_history;
 mod blocks;
@@ -75,6 +75,7 @@ pub(crate) struct Doctor {
     consumers: RwLock<Map<ShardId, consumers::ProgressTrackers>>,
     /// The finding about `alert_url`, while requests to it fail.
     delivery_finding: Mutex<Option<finding::Finding>>,
+    nodes_without_alert_url: Mutex<Vec<String>>,
 }
 
 #[derive(Default)]
@@ -140,6 +141,10 @@ impl Doctor {
 
     pub(crate) fn set_delivery_finding(&self, finding: Option<finding::Finding>) {
         *self.delivery_finding.lock() = finding;
+    }
+
+    pub(crate) fn set_nodes_without_alert_url(&self, names: Vec<String>) {
+        *self.nodes_without_alert_url.lock() = names;
     }
 
     /// What a consumer is doing, from its samples and its current counters.
@@ -227,6 +232,7 @@ impl Examination<'_> {
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         trial::examine(&mut report);
+        alert_urls::examine(&self.doctor.nodes_without_alert_url.lock(), &mut report);
         if let Some(finding) = self.doctor.delivery_finding.lock().clone() {
             report.add(report::Audience::MonitoringUsers, finding);
         }

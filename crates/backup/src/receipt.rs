@@ -13,6 +13,7 @@ use menzil_node::metadata::catalog::audit::{Actor, Record, Revision, Stage};
 use crate::assembly::RestoreOutcome;
 use crate::error::Error;
 use crate::format::format_time;
+use crate::notice::RestoreNotice;
 use crate::target::{sync_directory, write_json};
 
 const FILE: &str = "restore-receipt";
@@ -34,7 +35,10 @@ pub enum RestoreCause {
 }
 
 impl Receipt<'_> {
+    /// Writes the receipt and the [`RestoreNotice`].
     pub fn write(&self, directory: &Path, outcome: &RestoreOutcome) -> Result<(), Error> {
+        let until_ms = (outcome.time_ms > 0).then_some(outcome.time_ms);
+        RestoreNotice { until_ms }.write(directory)?;
         let (action, flag) = match self.cause {
             RestoreCause::Command(_) => ("backup.restored", None),
             RestoreCause::Trial(_) => ("backup.restored", Some("trial")),

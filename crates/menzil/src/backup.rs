@@ -332,6 +332,11 @@ fn restore_into(
 
     let last_write = match restored {
         Ok(last_write) => {
+            // The time was not known when the notice was first written.
+            let until_ms = last_write.map(|seconds| u64::from(seconds) * 1000);
+            menzil_backup::RestoreNotice { until_ms }
+                .write(data_dir)
+                .map_err(Failure::new)?;
             last_write.map(|seconds| format!("; the last write was at {}", format_time(seconds)))
         }
         Err(BackupError::Outside(span)) => {

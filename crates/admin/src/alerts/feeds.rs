@@ -122,9 +122,11 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
                     Arc::new(feed)
                 }
             };
+            let may_have_receiver = alerts.route.may_have_receiver(node);
             let mut state = feed.state.lock();
             state.advance(position.last, calendar_ms(node));
-            if node.settings.alert_url.is_empty() {
+            if !may_have_receiver {
+                state.outboxes.clear();
                 state.offered = position.last;
             }
             let offered = state.offered;
@@ -141,7 +143,7 @@ fn refresh(alerts: &Alerts, node: &Node, ingest: &Ingest) -> Vec<Arc<Feed>> {
     }
     let mut sent_feeds = feeds.clone();
     for feed in old_feeds.into_values().filter(|feed| feed.is_deleted(node)) {
-        if feed.state.lock().waiting().next().is_some() {
+        if alerts.route.may_have_receiver(node) && feed.state.lock().waiting().next().is_some() {
             sent_feeds.push(Arc::clone(feed));
         }
     }

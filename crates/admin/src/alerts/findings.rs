@@ -77,10 +77,11 @@ fn observe(
     changed_vhosts: &BTreeSet<String>,
 ) -> Vec<Alert> {
     let now_ms = calendar_ms(node);
-    let has_url = !node.settings.alert_url.is_empty();
+    let has_receiver = alerts.route.has_receiver(node);
+    let may_have_receiver = alerts.route.may_have_receiver(node);
     let mut tracker = alerts.tracker.lock();
     tracker.entries.retain(|key, entry| {
-        let is_needed = entry.alert.is_firing() || (has_url && entry.is_for_url());
+        let is_needed = entry.alert.is_firing() || (may_have_receiver && entry.is_for_url());
         is_needed && is_responsible(node, key)
     });
     for entry in tracker.entries.values_mut() {
@@ -90,14 +91,14 @@ fn observe(
             entry.held_until_ms = now_ms + rediscovery_ms(node, &entry.alert);
         }
     }
-    if has_url {
+    if has_receiver {
         inherit(&mut tracker, node, now_ms);
     }
     let changes = compare(&mut tracker, node, report, now_ms);
     let dropped = tracker.limit_undelivered();
     drop(tracker);
 
-    if has_url && dropped > 0 {
+    if may_have_receiver && dropped > 0 {
         log::warn(
             "dropped alerts that ended before they could be sent to alert_url",
             &[("count", &dropped)],
@@ -253,7 +254,9 @@ pub(super) async fn store_loop(alerts: &Arc<Alerts>, node: &Arc<Node>) {
             .await
             .is_some()
     {
-        run_store(alerts, node, store).await;
+        if alerts.route.has_receiver(node) {
+            run_store(alerts, node, store).await;
+        }
         is_running = node.sleep(STORE_PAUSE).await;
     }
 }

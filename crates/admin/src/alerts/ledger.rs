@@ -6,7 +6,7 @@
 //! An open alert is *announced* if the receiver is known to have its start: this process sent it
 //! last, it was accepted, and no other node has written its record since.
 //!
-//! Invariant: an alert is added before its start is sent, and removed after its end is accepted.
+//! Invariant: an alert is added before any request has it, and removed after its end is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -156,14 +156,18 @@ impl State {
         catalog.open_alerts.iter().len() + self.unstored.len() >= RECORDS_MAX
     }
 
+    fn is_open(&self, catalog: &Catalog, name: &[Name; 2]) -> bool {
+        self.contains(catalog, name) && !matches!(self.unstored.get(name), Some(Change::Remove(_)))
+    }
+
     fn contains(&self, catalog: &Catalog, name: &[Name; 2]) -> bool {
         self.unstored.contains_key(name) || catalog.open_alerts.get(name.each_ref()).is_some()
     }
 }
 
 impl Ledger {
-    /// Adds the alerts that a request leaves firing, and waits briefly until they are stored. Even
-    /// a request that fails may have reached the receiver.
+    /// Adds the alerts of a request, and waits briefly until they are stored. A request that fails
+    /// may have reached the receiver, and its source may be deleted before the next attempt.
     pub(super) async fn record_request(&self, node: &Node, alerts: &[Alert]) {
         let added = self.add(node, alerts);
         let mut changes = self.changes.subscribe();
@@ -190,11 +194,11 @@ impl Ledger {
             {
                 state.corrections.remove(&alert.key);
             }
-            if !alert.is_firing() {
-                continue;
-            }
             let record = Record::new(alert);
             let name = record.catalog_key();
+            if !alert.is_firing() && state.is_open(&catalog, &name) {
+                continue;
+            }
             if !state.is_full(&catalog) || state.contains(&catalog, &name) {
                 state
                     .unstored
@@ -224,6 +228,11 @@ impl Ledger {
                 latest(alerts).map(|alert| (alert.key.clone(), (now, Record::new(alert))));
             self.state.lock().recent.extend(records);
         }
+    }
+
+    /// Makes the reconciliation send every firing alert again.
+    pub(super) fn forget_accepted(&self) {
+        self.state.lock().accepted.clear();
     }
 
     /// Forgets the accepted starts that are silenced, or have become another node's task.

@@ -21,7 +21,7 @@ pub(crate) struct AlertList {
     pub(crate) omitted: usize,
     /// Sentences that say which alerts cannot be read now.
     pub(crate) errors: Vec<String>,
-    /// Whether every node that has answered has the setting `alert_url`.
+    /// Whether every node that has answered has `alert_url`, or knows a node that has it.
     pub(crate) has_url: bool,
     pub(crate) silences: Vec<Silence>,
 }

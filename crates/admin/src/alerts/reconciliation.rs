@@ -288,7 +288,7 @@ impl Search {
         };
         Some(Alert {
             status: Status::Resolved,
-            // A former leader also records the ends that it has sent.
+            // The record can be that of an end.
             ended: alert
                 .ended
                 .or_else(|| Some(calendar_ms(&self.node).max(alert.since))),

@@ -21,6 +21,7 @@ use super::batch::Batch;
 use super::key::{Key, Scope};
 use super::pace::{LONG_PAUSE, Pace, Priority, SHORT_PAUSE};
 use super::refusals::Refusals;
+use super::restore::PendingNotice;
 use super::silences::Silences;
 use super::webhook::{self, Failure};
 use super::{Alerts, chat};
@@ -37,6 +38,8 @@ const REPORTED_FAILURES: u32 = 3;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stopping server waits for the receiver.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often firing alerts are repeated while another server may be ending them.
+const CONFLICT_REPEAT_INTERVAL: Duration = Duration::from_mins(5);
 
 struct Sender<'a> {
     alerts: &'a Alerts,
@@ -46,6 +49,8 @@ struct Sender<'a> {
     started_at: Instant,
     /// Whether a client has published to this process. The counters end with their shards.
     has_publishes: bool,
+    /// When a conflict of backups last caused the firing alerts to be repeated.
+    repeated_at: Option<Instant>,
     pace: Pace,
     refusals: Refusals,
     first_attempts: Limits,
@@ -90,6 +95,7 @@ pub(super) async fn send_loop(
         backup,
         started_at: Instant::now(),
         has_publishes: false,
+        repeated_at: None,
         pace: Pace::default(),
         refusals: Refusals::default(),
         first_attempts: limits(),
@@ -99,8 +105,16 @@ pub(super) async fn send_loop(
         heartbeat_at: Instant::now(),
     };
     let mut prefers_retry = false;
+    let mut notice = PendingNotice::read(node).await;
     loop {
+        if !alerts.route.has_receiver(node) {
+            doctor.set_delivery_finding(None);
+            alerts.sender_wakeup.notified().await;
+            continue;
+        }
+        notice.send_if_due(alerts, node).await;
         sender.detect_publishes();
+        sender.repeat_during_conflict();
         // Both kinds are judged at the same time, so that the preferred one gets the next request.
         let now = Instant::now();
         let mut is_idle = true;
@@ -144,7 +158,7 @@ pub(super) async fn end_replacement(alerts: &Alerts, node: &Arc<Node>) {
     if ends.is_empty() {
         return;
     }
-    let result = timeout(STOP_TIMEOUT, webhook::post(node, &chat::body(&ends))).await;
+    let result = timeout(STOP_TIMEOUT, alerts.route.post(node, &chat::body(&ends))).await;
     if !matches!(result, Ok(Ok(()))) {
         log::warn("cannot send the end of backup_replaced to alert_url", &[]);
     }
@@ -247,12 +261,42 @@ impl Sender<'_> {
         }
     }
 
+    fn relation(&self) -> Option<Relation> {
+        self.backup.histories.rival().map(|rival| rival.relation)
+    }
+
+    /// Two copies of one server use the same keys, so each can end an alert that the other has. The
+    /// last repetition follows the end of the conflict.
+    fn repeat_during_conflict(&mut self) {
+        let has_conflict = self.relation() == Some(Relation::Diverged);
+        let is_due = self.repeated_at.map_or(has_conflict, |time| {
+            !has_conflict || time.elapsed() >= CONFLICT_REPEAT_INTERVAL
+        });
+        if is_due {
+            self.alerts.ledger.forget_accepted();
+            self.repeated_at = has_conflict.then(Instant::now);
+        }
+    }
+
+    fn body(&self, batch: &Batch) -> Value {
+        if !matches!(
+            self.relation(),
+            Some(Relation::Diverged | Relation::Replaced)
+        ) {
+            return chat::body(&batch.alerts);
+        }
+        let mut alerts = batch.alerts.clone();
+        for end in alerts.iter_mut().filter(|alert| !alert.is_firing()) {
+            end.text.push_str(
+                " Another server has a copy of this data, and may still have the problem.",
+            );
+        }
+        chat::body(&alerts)
+    }
+
     fn may_be_replaced(&self) -> bool {
-        let histories = &self.backup.histories;
-        if histories.is_surveyed() {
-            histories
-                .rival()
-                .is_some_and(|rival| rival.relation == Relation::Replaced)
+        if self.backup.histories.is_surveyed() {
+            self.relation() == Some(Relation::Replaced)
         } else {
             !self.node.settings.backup_url.is_empty() && self.started_at.elapsed() < SURVEY_TIMEOUT
         }
@@ -264,7 +308,7 @@ impl Sender<'_> {
             .ledger
             .record_request(self.node, &batch.alerts)
             .await;
-        let result = self.post(&chat::body(&batch.alerts)).await;
+        let result = self.post(&self.body(batch)).await;
         self.pace.record(start, Instant::now());
         self.alerts
             .ledger
@@ -296,7 +340,7 @@ impl Sender<'_> {
     }
 
     async fn post(&mut self, body: &Value) -> Result<(), Failure> {
-        let result = webhook::post(self.node, body).await;
+        let result = self.alerts.route.post(self.node, body).await;
         if let Err(failure) = &result {
             self.failures = self.failures.saturating_add(1);
             report(self.doctor, failure, self.failures);

@@ -11,6 +11,7 @@ use menzil_base::host::node_name;
 use menzil_base::http_client::{HttpClient, parse_url};
 use menzil_base::tls;
 use menzil_node::driver::Node;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -35,12 +36,10 @@ pub enum SettingsError {
     TrustedCas(String),
 }
 
+#[derive(Serialize, Deserialize)]
 pub(crate) enum Failure {
     Unreachable(String),
-    Refused {
-        status: StatusCode,
-        retry_after: Duration,
-    },
+    Refused { status: u16, retry_after: Duration },
 }
 
 impl Webhook {
@@ -55,8 +54,8 @@ impl Webhook {
     }
 }
 
-/// Posts a body. Succeeds if the receiver answers with a 2xx status.
-pub(crate) async fn post(node: &Arc<Node>, body: &Value) -> Result<(), Failure> {
+/// Posts a body to this node's own `alert_url`.
+pub(super) async fn post(node: &Arc<Node>, body: &Value) -> Result<(), Failure> {
     let node = Arc::clone(node);
     let request = async {
         let webhook = spawn_blocking(move || Webhook::new(&node.settings)).await??;
@@ -78,12 +77,12 @@ pub(crate) async fn post(node: &Arc<Node>, body: &Value) -> Result<(), Failure> 
         .and_then(|value| value.to_str().ok()?.parse().ok())
         .unwrap_or(0);
     Err(Failure::Refused {
-        status: response.status(),
+        status: response.status().as_u16(),
         retry_after: Duration::from_secs(seconds.min(RETRY_AFTER_SECONDS_MAX)),
     })
 }
 
-/// Returns the body of a request without alerts: a test or a heartbeat.
+/// Returns the body of a request without alerts, such as a test or a heartbeat.
 pub(crate) fn notice(status: &str, text: &str) -> Value {
     json!({
         "status": status,
@@ -107,7 +106,7 @@ impl Failure {
     pub(super) fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Unreachable(_) => None,
-            Self::Refused { status, .. } => Some(*status),
+            Self::Refused { status, .. } => StatusCode::from_u16(*status).ok(),
         }
     }
 
@@ -121,15 +120,14 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(reason) => f.write_str(reason),
-            Self::Refused { status, .. } if status.is_redirection() => {
-                write!(
-                    f,
-                    "the receiver responded with {status}, and redirects are not followed"
-                )
-            }
-            Self::Refused { status, .. } => write!(f, "the receiver responded with {status}"),
+        if let Self::Unreachable(reason) = self {
+            return f.write_str(reason);
         }
+        let status = self.status().unwrap_or(StatusCode::BAD_GATEWAY);
+        write!(f, "the receiver responded with {status}")?;
+        if status.is_redirection() {
+            f.write_str(", and redirects are not followed")?;
+        }
+        Ok(())
     }
 }

@@ -64,7 +64,7 @@ fn rival_finding(rival: &Rival, url: &str, store: &str) -> Finding {
     };
     let hold = if rival.relation == Relation::Replaced {
         " Unless a client has published to this server since it started, the alerts of its virtual \
-         hosts are not sent to `alert_url`."
+         hosts are not sent to `alert_url`. Its shovels, federation links and MQTT bridges still run."
     } else {
         ""
     };

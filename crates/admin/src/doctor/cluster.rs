@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_node::driver::Node;
 
-use super::alert_urls::missing_url_findings;
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::{Audience, Report};
 use super::words::{format_count, format_duration, quoted, shell_quote};
@@ -60,9 +59,6 @@ impl ClusterCheck {
                 report.add(Audience::MonitoringUsers, finding);
             }
             self.problems.insert(key, found_ms);
-        }
-        for finding in missing_url_findings(node, cluster) {
-            report.add(Audience::MonitoringUsers, finding);
         }
         for link in cluster_status::partly_configured_links(node, cluster) {
             report.add(Audience::MonitoringUsers, partial_link_finding(&link));

@@ -19,7 +19,7 @@ from support.alert_receiver import (
     receiver,  # noqa: F401
     send_reading,
 )
-from support.backups import Directory, Servers, uploaded
+from support.backups import Directory, Servers, is_healthy, uploaded
 from support.collection_files import restore
 from support.doctor_repairs import clears, follow
 from support.http_receiver import response
@@ -192,10 +192,7 @@ def test_a_change_supersedes_a_refused_repeat(node, receiver):
 def test_a_silence_keeps_the_waiting_start_of_an_earlier_excursion(node, receiver):
     receiver.status = lambda _: 503
     api = node(alert_url=receiver.url).api()
-    api.put("ingest-rules/%2F/readings", RULE)
-    for celsius in 12, 4:
-        send_reading(api, "a", celsius)
-    until(lambda: any(b'"resolved"' in request.body for request in receiver.requests))
+    refused_excursion(api, receiver)
     api.put("alerts/silences/vhost:%2F", {"seconds": 600})
     receiver.status = lambda _: 200
     receiver.wait(WARM, "resolved")
@@ -228,12 +225,75 @@ def test_a_replaced_server_holds_alerts_until_a_client_publishes(receiver, tmp_p
         receiver.wait("node:old:backup_replaced", "resolved")
 
 
-def test_a_node_without_the_url_is_reported(receiver):
+def test_a_node_without_the_url_is_reported_and_sends_through_another(receiver):
     with Cluster(1, [f"alert_url={receiver.url}"]) as cluster:
         first = cluster.leader()
         cluster.settings = []
         second = cluster.join()
         assert receiver.wait(f"node:{first.name}:alert_delivery")["object"] == second.name
+        cluster.wait_until_replicated()
+        second.ctl("move_leader", second.name)
+        receiver.status = lambda _: 503
+        refused_excursion(second.api(), receiver)
+        assert "503" in second.run("alerts", "test", "--data-dir", second.data, code=1)
+        receiver.status = lambda _: 200
+        assert {receiver.wait(WARM, status)["node"] for status in ("firing", "resolved")} == {second.name}
+
+
+def refused_excursion(api, receiver):
+    api.put("ingest-rules/%2F/readings", RULE)
+    for celsius in 12, 4:
+        send_reading(api, "a", celsius)
+    until(lambda: any(b"cold/a' was" in request.body for request in receiver.requests))
+
+
+def test_a_refused_excursion_outlasts_its_collection_and_a_kill(node, receiver):
+    receiver.status = lambda _: 503
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    refused_excursion(api, receiver)
+    api.delete("ingest-rules/%2F/readings")
+    api.delete("collections/%2F/readings")
+    broker.crash()
+    receiver.status = lambda _: 200
+    receiver.wait(WARM, "resolved")
+
+
+def test_a_restore_is_reported_and_what_is_firing_follows(node, receiver, tmp_path):
+    broker = node(alert_url=receiver.url)
+    broker.api().put("ingest-rules/%2F/readings", RULE)
+    send_reading(broker.api(), "a", 12)
+    receiver.wait(WARM)
+    menzil("backup", tmp_path / "backup", "--data-dir", broker.data)
+    receiver.status = lambda request: 400 if b"RESTORED" in request.body else 200
+    restore(broker, tmp_path / "backup", "restored")
+    broker.crash()
+    receiver.accepted.clear()
+    receiver.wait(WARM)
+    receiver.status = lambda _: 200
+    [notice] = until(lambda: [body for body in receiver.bodies() if body["status"] == "restored"])
+    assert time.strftime("%FT%TZ", time.gmtime(notice["restored_until"] // 1000)) in notice["text"]
+    until(lambda: WARM in str(receiver.bodies()[receiver.bodies().index(notice):]))
+    until(lambda: not (broker.data / "restore-notice").exists())
+
+
+def test_a_conflict_of_backups_repeats_what_the_other_server_has_ended(receiver, tmp_path):
+    with contextlib.ExitStack() as stack:
+        servers, store = Servers(stack), Directory(tmp_path / "store")
+        old = servers.start(store, alert_url=receiver.url, node_name="old")
+        old.api().put("ingest-rules/%2F/readings", RULE)
+        send_reading(old.api(), "a", 12)
+        receiver.wait(WARM)
+        uploaded(old)
+        new = servers.restore(store, alert_url=receiver.url, backup_url=store.url, node_name="new")
+        send_reading(old.api(), "a", 13)
+        send_reading(new.api(), "b", 4)
+        uploaded(old, new)
+        until(lambda: not is_healthy(new))
+        send_reading(new.api(), "a", 4)
+        assert "Another server" in receiver.wait(WARM, "resolved")["text"]
+        until(lambda: not is_healthy(old))
+        until(lambda: receiver.alerts(WARM)[-1]["status"] == "firing", pause=0.2)
 
 
 def test_the_text_names_each_field_of_a_key(node, receiver):

@@ -181,7 +181,7 @@ impl Viewer {
                 list.silences.push(silence);
             }
         }
-        list.has_url = !node.settings.alert_url.is_empty();
+        list.has_url = self.admin.alerts.route.has_receiver(node);
         Ok(list)
     }
 
@@ -257,13 +257,16 @@ pub(crate) async fn unsilence(
 /// Sends a test from this node to its `alert_url`. Responds with 502 unless the receiver accepts it.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/test", tag = "health"))]
 pub(crate) async fn send_test(State(admin): State<Admin>) -> Reply {
-    if admin.node.settings.alert_url.is_empty() {
+    if !admin.alerts.route.has_receiver(&admin.node) {
         return Err(ApiError::bad_request(
             "alert_url is not set: add it to the settings, and restart the server",
         ));
     }
     let text = format!("This is a test of the alerts of node {}.", node_name());
-    webhook::post(&admin.node, &webhook::notice("test", &text))
+    admin
+        .alerts
+        .route
+        .post(&admin.node, &webhook::notice("test", &text))
         .await
         .map_err(|failure| {
             ApiError::new(
