@@ -102,6 +102,13 @@ impl Batch {
         Ok((batch.last != after).then_some(batch))
     }
 
+    /// Estimates the size of the rows of all entries after `cursor` and up to `last`.
+    pub(crate) fn projected_bytes(&self, cursor: Cursor, last: Sequence) -> u64 {
+        let count = self.cursor.sequence.saturating_sub(cursor.sequence).max(1);
+        let waiting_count = last.0.saturating_sub(cursor.sequence).max(count);
+        (self.bytes as u64).saturating_mul(waiting_count) / count
+    }
+
     /// Returns whether the entries may be loaded now.
     fn reserve_memory(&mut self, ingest: &Ingest, entries: &[PeekedEntry]) -> bool {
         let bytes = entries.first().map_or(0, PeekedEntry::total_bytes);

@@ -9,6 +9,8 @@
 //! data that exceeds the retention limits. The collections of a virtual host share one thread, so
 //! each call of [`Writer::write_batches`] does a limited amount of work.
 
+mod space;
+
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
@@ -20,6 +22,7 @@ use menzil_model::{Map, QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
+use self::space::SpaceShare;
 use crate::Ingest;
 use crate::alerts::AlertStatuses;
 use crate::applied_rules::{RuleRecorder, RulesInUse};
@@ -69,6 +72,7 @@ pub(crate) struct Writer {
     /// When retention was last applied completely, or `None` if more may have to be deleted.
     trimmed_at: Option<Instant>,
     series: SeriesWriter,
+    space: SpaceShare,
     recorder: RuleRecorder,
     pub(crate) corrector: Corrector,
 }
@@ -86,7 +90,8 @@ impl Writer {
                 do_alerts_wait.then(|| flaws.alerts_wait_since.unwrap_or_else(Instant::now));
         });
         if self.corrector.is_running() {
-            self.corrector.advance(target)?;
+            self.space
+                .track(target, || self.corrector.advance(target))?;
             // After the last step, the collection is opened again.
             self.cursor = self.corrector.is_running().then_some(cursor);
             return Ok(true);
@@ -129,7 +134,9 @@ impl Writer {
             BATCHES_MAX
         };
         let began = Instant::now();
-        let mut next_batch = if self.series.delays_batches(target, cursor) {
+        let must_wait =
+            self.space.is_still_waiting(target) || self.series.delays_batches(target, cursor);
+        let mut next_batch = if must_wait {
             None
         } else {
             // Sequence 0 reads from the start of the backlog.
@@ -140,6 +147,10 @@ impl Writer {
             let Some(batch) = next_batch.take() else {
                 break;
             };
+            let backlog_bytes = batch.projected_bytes(cursor, target.backlog.last);
+            if !self.space.admit(target, backlog_bytes) {
+                break;
+            }
             if batch.has_more && number < batches_max && began.elapsed() < TURN_TIME_MAX {
                 next_batch = self.store_and_read_next(target, &batch, cursor)?;
             } else {
@@ -147,6 +158,9 @@ impl Writer {
             }
             cursor = batch.cursor;
             has_more = batch.has_more;
+            if !has_more {
+                self.space = SpaceShare::default();
+            }
             if self.series.is_backfilling(cursor) {
                 break;
             }
@@ -154,7 +168,11 @@ impl Writer {
         self.series.check_alerts(target, cursor)?;
         self.cursor = Some(cursor);
         let is_trim_unfinished = self.trimmed_at.is_none();
-        Ok(has_more || is_trim_unfinished || self.series.can_backfill(cursor))
+        if has_more || is_trim_unfinished || self.series.can_backfill(cursor) {
+            return Ok(true);
+        }
+        self.space.check()?;
+        Ok(false)
     }
 
     /// Stores a batch while another thread reads and converts the next one.
@@ -264,8 +282,10 @@ impl Writer {
         } = target;
         if batch.cursor != cursor {
             self.last_sent_sequence = self.last_sent_sequence.max(batch.cursor.sequence);
-            self.series
-                .append(target, &batch.rows, cursor, batch.cursor)?;
+            self.space.track(target, || {
+                self.series
+                    .append(target, &batch.rows, cursor, batch.cursor)
+            })?;
             let flaws = batch
                 .flaws
                 .iter()
@@ -302,7 +322,10 @@ impl Writer {
         let retention = target.rules.retention(target.now_ms());
         self.trimmed_at = None;
         for _ in 0..DELETIONS_PER_TRIM_MAX {
-            if !self.series.trim(target, retention)? {
+            let has_deleted = self
+                .space
+                .track(target, || self.series.trim(target, retention))?;
+            if !has_deleted {
                 self.trimmed_at = Some(Instant::now());
                 break;
             }

@@ -69,10 +69,21 @@ impl DiskBudget {
         target: &Target<'_>,
         change: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let Some(growth_bytes) = &mut self.growth_bytes else {
+        target.measure_growth(self.growth_bytes.as_mut(), change)
+    }
+}
+
+impl Target<'_> {
+    /// Runs a change of the SQLite file, and adds the file's growth to `growth_bytes`, if given.
+    pub(crate) fn measure_growth<T>(
+        &self,
+        growth_bytes: Option<&mut i64>,
+        change: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let Some(growth_bytes) = growth_bytes else {
             return change();
         };
-        let series = target.series()?;
+        let series = self.series()?;
         let before = series.used_file_bytes()?;
         let result = change()?;
         *growth_bytes += series.used_file_bytes()? - before;

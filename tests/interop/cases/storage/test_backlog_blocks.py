@@ -5,6 +5,7 @@ Each node has a file system of its own, so that no other process changes its fre
 
 import contextlib
 import json
+import sqlite3
 import subprocess
 
 import pytest
@@ -138,6 +139,33 @@ def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
         until(lambda: [one["count"] for one in node.api().get("collections/%2F")] == [count], "the document")
 
     assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, wait_until_stored)[0]
+
+
+@pytest.mark.parametrize("retention", [{}, {"max_documents": 100_000}])
+def test_a_backlog_that_would_fill_the_disk_as_documents_stays_in_the_journal(node, retention):
+    def counts():
+        return {one["name"]: one["count"] for one in node.api().get("collections/%2F")}
+
+    put_rule(node, "large", topic="large", **retention)
+    put_rule(node, "small", topic="small")
+    until(lambda: counts() == {"large": 0, "small": 0}, "the collections")
+    leave_headroom(node, 2048, 1900)
+    publisher = node.amqp("abandoned", confirms=True)
+    publisher.call(1, "queue.bind", queue="abandoned", exchange="amq.topic", routing_key="large")
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+    [file] = node.data.rglob("*.sqlite")
+    with contextlib.closing(sqlite3.connect(file, timeout=60)) as lock:
+        lock.execute("BEGIN IMMEDIATE")
+        for _ in range(400):
+            settled_publish(publisher, 1, "amq.topic", "large", body, PERSISTENT)
+        leave_headroom(node, 2048, 30)
+
+    until(lambda: "does not fit on the disk" in str(findings(node, "collection_backlog")), "the finding")
+    assert node.watermarks()["alarms"] == []
+    settled_publish(publisher, 1, "amq.topic", "small", b"{}", PERSISTENT)
+    until(lambda: counts()["small"] == 1, "the other collection's document")
+    leave_headroom(node, 2048, 1000)
+    until(lambda: counts()["large"] == 400, "the waiting documents")
 
 
 def test_the_quota_survives_a_restart_and_a_wrong_one_gets_an_example(node):

@@ -19,6 +19,7 @@ use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
 use crate::resources::alarms::{Alarm, ResourceUsage, THROTTLE_BYTES_PER_TICK, Watermarks};
 use crate::resources::link_memory;
 
@@ -125,18 +126,31 @@ fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
     if usage.disk_free_limit == 0 || !reading.is_disk_free_known {
         return Stage::Normal;
     }
+    let headroom_bytes = usage.disk_free.saturating_sub(usage.disk_free_limit);
+    disk_margins(node, usage.disk_free_limit).stage(headroom_bytes, previous)
+}
+
+fn disk_margins(node: &Node, limit: u64) -> Margins {
     let volume_bytes = rustix::fs::statvfs(&node.settings.data_dir).map_or(u64::MAX, |volume| {
         volume.f_blocks.saturating_mul(volume.f_frsize)
     });
-    Margins::for_disk(
-        usage.disk_free_limit,
-        node.settings.segment_bytes.0,
-        volume_bytes,
-    )
-    .stage(
-        usage.disk_free.saturating_sub(usage.disk_free_limit),
-        previous,
-    )
+    Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes)
+}
+
+/// Returns the space that is left before the disk alarm of the shard's fullest replica, if that is
+/// at most half of the space at which blocking begins.
+pub fn scarce_disk_headroom(node: &Node, shard: &ShardDriver) -> Option<u64> {
+    let replica_stage = super::replica_disks::stage(node, shard);
+    let limit = node.alarms.usage().disk_free_limit;
+    if limit == 0 || node.alarms.pressure.lock().disk.min(replica_stage) == Stage::Normal {
+        return None;
+    }
+    // A writer can use much space between two readings, so this node's disk is measured again.
+    let mut bytes = node.journal.free_bytes()?.saturating_sub(limit);
+    if let Stage::Blocking { headroom_bytes } = replica_stage {
+        bytes = bytes.min(headroom_bytes);
+    }
+    (bytes <= disk_margins(node, limit).blocking / 2).then_some(bytes)
 }
 
 fn update_throttling(node: &Node, reading: &Reading) {
