@@ -20,6 +20,10 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The growth of the write-ahead log after which the writer waits for readers and empties it.
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
+/// On a nearly full disk, the limit is this fraction of the free space, but at least `WAL_BYTES_MIN`.
+const WAL_FREE_SPACE_DIVISOR: u64 = 16;
+const WAL_BYTES_MIN: u64 = 4 << 20;
+
 /// The schema version of a file that has no tables yet.
 const EMPTY_FILE_VERSION: i32 = 0;
 
@@ -203,14 +207,18 @@ impl Writer {
     pub(super) fn rebuild(&self, usage: &Usage) -> Result<(), Error> {
         let page_bytes = read_pragma(&self.connection, "page_size")?;
         let used_bytes = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
-        let disk = rustix::fs::fstatvfs(&self.file);
         // `VACUUM` needs twice the used size: once in a temporary file, and once in the log.
-        if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used_bytes) {
+        if self.free_bytes().is_some_and(|free| free / 2 > used_bytes) {
             self.connection
                 .execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
             self.truncate_wal()?;
         }
         Ok(())
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let disk = rustix::fs::fstatvfs(&self.file).ok()?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
     /// Fails if the file or its log was deleted. SQLite itself would continue to write to them.
@@ -241,7 +249,10 @@ impl Writer {
         // Measure the growth from the smallest size since the last attempt. If a long read defeated
         // that attempt, the following commits then do not each wait for the read again.
         self.wal_bytes_after_truncation = self.wal_bytes_after_truncation.min(bytes);
-        if bytes > self.wal_bytes_after_truncation + WAL_BYTES_MAX {
+        let bytes_max = self.free_bytes().map_or(WAL_BYTES_MAX, |free| {
+            (free / WAL_FREE_SPACE_DIVISOR).clamp(WAL_BYTES_MIN, WAL_BYTES_MAX)
+        });
+        if bytes > self.wal_bytes_after_truncation + bytes_max {
             // Ignore an error, because the caller's transaction has already committed.
             let _ = self.truncate_wal();
             self.wal_bytes_after_truncation = size();
