@@ -1,13 +1,13 @@
 //! Explains why publishers are blocked or throttled, and what holds the memory or disk space.
 //!
-//! A *holder* is a queue or a connection that uses much of the resource.
+//! A *holder* is a backlog or a connection that uses much of the resource.
 //!
 //! A *finding* describes a problem and suggests a fix.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
-use menzil_core::QueueView;
+use menzil_core::{BacklogKind, QueueView, Resource};
 use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
 use menzil_node::monitoring::views;
@@ -67,10 +67,11 @@ impl LargestQueues {
 
     /// Returns a sentence that lists the largest holders, with a leading space; empty without any.
     fn describe(&self, node: &Node, resource: Resource) -> String {
-        let largest = match resource {
+        let mut largest = match resource {
             Resource::Memory => self.largest_in_memory(node),
             Resource::Disk => self.by_disk.clone(),
         };
+        insert_blocked_backlogs(&mut largest, node, resource);
         if largest.is_empty() {
             return String::new();
         }
@@ -100,6 +101,24 @@ impl LargestQueues {
             }
         }
         largest
+    }
+}
+
+/// Adds the blocked backlogs that are not listed as queues, such as sessions and collections.
+fn insert_blocked_backlogs(largest: &mut Vec<(u64, String)>, node: &Node, resource: Resource) {
+    for shard in node.shards.all() {
+        for blocked in shard.block_report().largest {
+            let is_queue = matches!(
+                blocked.cause.kind,
+                BacklogKind::Queue | BacklogKind::Stream | BacklogKind::SharedSubscription
+            );
+            if !is_queue && blocked.resource == resource && blocked.cause == blocked.backlog {
+                let name = blocked.cause.describe(|name| quoted(name));
+                insert_if_largest(largest, blocked.bytes, || {
+                    format!("{name} in {}", quoted(&shard.name))
+                });
+            }
+        }
     }
 }
 
@@ -203,12 +222,6 @@ const HIGH_DISK_LIMIT_FIX: &str = "Consume the largest queues, or free space out
     (`disk_free_limit` in the configuration).";
 /// The limit that [`HIGH_DISK_LIMIT_FIX`] suggests.
 const ADVISED_DISK_LIMIT_BYTES: u64 = 50_000_000;
-
-#[derive(Clone, Copy)]
-enum Resource {
-    Memory,
-    Disk,
-}
 
 /// The parts of a finding about a resource.
 struct Shortage {

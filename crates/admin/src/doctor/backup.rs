@@ -96,8 +96,8 @@ fn lag_finding(status: &BackupStatus, backup_name: &str) -> Option<Finding> {
                 "The {backup_name} is failing: {}.{missing}",
                 without_final_period(error)
             ),
-            "Make the store reachable and writable; the backup then continues by itself. If \
-             `backup_url` or a credential is wrong, correct it and restart the server.",
+            "Remove that cause; the backup then continues by itself. The store must be reachable \
+             and writable. If `backup_url` or a credential is wrong, correct it and restart the server.",
         ),
         None if status.state == BackupState::Behind => (
             format!("The {backup_name} is behind.{missing}"),

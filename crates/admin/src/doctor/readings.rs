@@ -173,8 +173,8 @@ fn withheld_finding(name: &str, withheld: &WithheldSeries) -> Finding {
         quoted(name)
     );
     let fix = format!(
-        "Add disk space on node {nodes}, or lower the retention of the rollups. Start or replace \
-         any node that is down."
+        "Add disk space on node {nodes}, and start or replace any node that is down. Unless a \
+         correction is waiting, you can also lower the retention of the rollups."
     );
     Finding::new(Kind::SeriesPaused, name, text, fix).serious_if(withheld.is_needed)
 }
