@@ -22,6 +22,7 @@ mod restore;
 mod run;
 mod silence;
 mod state;
+mod succession;
 mod table;
 mod uncounted;
 mod uptime;
@@ -75,7 +76,7 @@ impl Series<'_> {
                     let is_outdated = old
                         .zip(alerts.definition(run.definition))
                         .is_some_and(|((_, old), new)| renaming::is_outdated(run, old, new));
-                    is_outdated || !alerts.applies(run.definition, &run.topic)
+                    is_outdated || !alerts.applies(run)
                 });
                 for run in &mut runs {
                     run.withdraw(now, &mut alerts);

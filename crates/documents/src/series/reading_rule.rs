@@ -3,6 +3,8 @@
 //! They are stored with the series, so that queries, cluster members and restores read each
 //! document as it was first read.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
@@ -62,6 +64,9 @@ pub(super) struct RuleHistory {
     changes: Vec<(u64, Vec<ReadingRule>)>,
     /// The documents up to this id may have got their `_time` from other rules.
     pub(super) outdated_id: u64,
+    /// How documents were split and named before rebuilds, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    replaced: Vec<(RangeInclusive<u64>, Vec<ReadingRule>)>,
 }
 
 impl ReadingRule {
@@ -86,6 +91,18 @@ impl ReadingRule {
         rules
             .iter()
             .find(|rule| rule.exchange.is_none() && rule.matches(&row.topic))
+    }
+
+    /// Returns the options that split messages and name devices, and no others.
+    fn naming(&self) -> Self {
+        Self {
+            filter: self.filter.clone(),
+            exchange: self.exchange.clone(),
+            device_field: self.device_field.clone(),
+            has_split_path: self.has_split_path,
+            senml: self.senml,
+            ..Self::default()
+        }
     }
 
     fn matches(&self, topic: &str) -> bool {
@@ -173,21 +190,51 @@ impl RuleHistory {
         Some(rules)
     }
 
-    /// Whether the present rules may give another name to the device of a document.
-    pub(super) fn may_rename(&self, id: u64) -> bool {
-        let namings = |id| {
-            self.rules_of(id)
-                .unwrap_or_default()
+    /// Makes `rules` apply to all documents, of which `last_id` is the last.
+    pub(super) fn replace(&mut self, rules: &[ReadingRule], last_id: u64) {
+        let present: Vec<_> = rules.iter().map(ReadingRule::naming).collect();
+        let ends = self.changes.iter().skip(1).map(|(after, _)| *after);
+        for ((after, earlier), end) in self.changes.iter().zip(ends.chain([last_id])) {
+            let earlier: Vec<_> = earlier.iter().map(ReadingRule::naming).collect();
+            match self.replaced.last_mut() {
+                Some((ids, last)) if *last == earlier && ids.end() == after => {
+                    *ids = *ids.start()..=end;
+                }
+                _ if earlier == present => {}
+                _ => self.replaced.push((after + 1..=end, earlier)),
+            }
+        }
+        self.replaced
+            .drain(..self.replaced.len().saturating_sub(HISTORY_MAX));
+        self.changes = vec![(0, rules.to_vec())];
+        self.outdated_id = last_id;
+    }
+
+    /// Returns the rules that a document had before rebuilds, the latest first.
+    pub(super) fn replaced_rules_of(&self, id: u64) -> impl Iterator<Item = &[ReadingRule]> {
+        self.replaced
+            .iter()
+            .rev()
+            .filter(move |(ids, _)| ids.contains(&id))
+            .map(|(_, rules)| rules.as_slice())
+    }
+
+    /// Whether the present rules may name devices differently from these.
+    pub(super) fn may_rename(&self, earlier: &[ReadingRule]) -> bool {
+        let present = self.rules_of(u64::MAX).unwrap_or_default();
+        let [earlier, present] = [earlier, present].map(|rules| {
+            rules
                 .iter()
                 .map(|rule| (&rule.filter, &rule.exchange, &rule.device_field))
-        };
-        namings(id).ne(namings(u64::MAX))
+        });
+        earlier.ne(present)
     }
 
     pub(super) fn has_devices(&self) -> bool {
         self.changes
             .iter()
             .flat_map(|(_, rules)| rules)
+            .chain(self.replaced.iter().flat_map(|(_, rules)| rules))
             .any(|rule| rule.device_field.is_some())
     }
 }

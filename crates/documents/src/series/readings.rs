@@ -45,6 +45,23 @@ pub struct DocumentReader<'a> {
     is_legacy: bool,
     /// Whether the rule's time field takes precedence over `_time`.
     is_time_outdated: bool,
+    added: AddedFields,
+}
+
+/// The fields that a document's rule adds, or added before a rebuild.
+#[derive(Clone, Copy, Default)]
+struct AddedFields {
+    has_outer: bool,
+    has_senml: bool,
+}
+
+impl AddedFields {
+    fn with(self, rule: &ReadingRule) -> Self {
+        Self {
+            has_outer: self.has_outer || rule.has_split_path,
+            has_senml: self.has_senml || rule.senml == Some(true),
+        }
+    }
 }
 
 /// Why values of a document are missing from its series, or are in the wrong ones.
@@ -95,9 +112,32 @@ pub(super) fn visit_with_repeats(
     DocumentReader::from_state(row, state).scan(path_buffer, each, None)
 }
 
-/// Returns the topic of a document's series.
+/// Returns the topic of a document's series. If the rules of a rebuild cannot find a document's
+/// device, it keeps its earlier one, because a dead device would otherwise disappear among others.
 pub(super) fn topic<'a>(row: &'a Row, state: &State) -> Cow<'a, str> {
-    let rules = state.details.rules.rules_of(row.id).unwrap_or_default();
+    let history = &state.details.rules;
+    let rules = history.rules_of(row.id).unwrap_or_default();
+    let topic = topic_under(row, rules);
+    if row.id > history.outdated_id || topic != row.topic {
+        return topic;
+    }
+    let wants_device = |earlier: &ReadingRule| match ReadingRule::find(rules, row) {
+        Some(own) => own.device_field.is_some(),
+        // Its rule may have moved to another exchange.
+        None => rules
+            .iter()
+            .any(|own| own.device_field.is_some() && own.exchange != earlier.exchange),
+    };
+    history
+        .replaced_rules_of(row.id)
+        .filter_map(|rules| ReadingRule::find(rules, row))
+        .filter(|earlier| earlier.senml == Some(true) || wants_device(earlier))
+        .map(|earlier| series_topic(row, earlier))
+        .find(|earlier| *earlier != row.topic)
+        .unwrap_or(topic)
+}
+
+pub(super) fn topic_under<'a>(row: &'a Row, rules: &[ReadingRule]) -> Cow<'a, str> {
     if rules.iter().all(|rule| rule.device_field.is_none()) {
         return Cow::Borrowed(&row.topic);
     }
@@ -124,9 +164,11 @@ type OnSkip<'a> = &'a mut dyn FnMut(&str, Skip);
 impl<'a> DocumentReader<'a> {
     /// Prepares to read a document that was made under these rules.
     pub fn new(row: &'a Row, rules: &'a [ReadingRule], time_fields: &'a [String]) -> Self {
+        let rule = ReadingRule::find(rules, row).unwrap_or(&DEFAULT_RULE);
         Self {
             row,
-            rule: ReadingRule::find(rules, row).unwrap_or(&DEFAULT_RULE),
+            rule,
+            added: AddedFields::default().with(rule),
             time_fields,
             is_legacy: false,
             is_time_outdated: false,
@@ -136,10 +178,15 @@ impl<'a> DocumentReader<'a> {
     fn from_state(row: &'a Row, state: &'a State) -> Self {
         let history = &state.details.rules;
         let rules = history.rules_of(row.id);
+        let reader = Self::new(row, rules.unwrap_or_default(), state.time_fields(row.id));
         Self {
+            added: history
+                .replaced_rules_of(row.id)
+                .filter_map(|rules| ReadingRule::find(rules, row))
+                .fold(reader.added, AddedFields::with),
             is_legacy: rules.is_none(),
             is_time_outdated: row.id <= history.outdated_id,
-            ..Self::new(row, rules.unwrap_or_default(), state.time_fields(row.id))
+            ..reader
         }
     }
 
@@ -191,12 +238,13 @@ impl<'a> DocumentReader<'a> {
         on_skip: Option<OnSkip<'b>>,
     ) -> i64 {
         let mut times = Times::default();
-        // A document that was stored before the rule had `senml` keeps its fields and its time.
+        // A document that was stored before `senml` changed keeps its fields and its time.
         let is_senml = self.rule.senml == Some(true);
-        let is_record = is_senml && self.row.doc.contains(r#""_senml":"#);
-        let has_time_field = is_record || (!is_senml && self.rule.time_field.is_some());
+        let is_record = self.added.has_senml && self.row.doc.contains(r#""_senml":"#);
+        let has_time_field = is_record == is_senml && self.rule.time_field.is_some();
         let mut values = Values {
             rule: self.rule,
+            added: self.added,
             is_record,
             is_split_at_path: on_skip.is_some()
                 && self.rule.has_split_path
@@ -287,6 +335,7 @@ struct Record {
 /// Turns the leaves of a document into readings.
 struct Values<'a> {
     rule: &'a ReadingRule,
+    added: AddedFields,
     /// Whether the document is read as a resolved record of RFC 8428.
     is_record: bool,
     /// Whether the rule's `split_path` has found an array. It is set only with `on_skip`.
@@ -313,7 +362,7 @@ impl Values<'_> {
                 _ => {}
             }
         }
-        if is_broker_field(rule, path, leaf) || rule.device_field.as_deref() == Some(path) {
+        if is_broker_field(self.added, path, leaf) || rule.device_field.as_deref() == Some(path) {
             return;
         }
         match (path, leaf) {
@@ -474,10 +523,10 @@ fn can_be_reading(rule: &ReadingRule, leaf: Leaf<'_>) -> bool {
 }
 
 /// Whether a leaf may have been added by the broker, as `_topic` is.
-fn is_broker_field(rule: &ReadingRule, path: &str, leaf: Leaf<'_>) -> bool {
+fn is_broker_field(added: AddedFields, path: &str, leaf: Leaf<'_>) -> bool {
     let is_added = |name| match name {
-        "_outer" => rule.has_split_path,
-        "_senml" => rule.senml == Some(true),
+        "_outer" => added.has_outer,
+        "_senml" => added.has_senml,
         _ => BROKER_FIELDS.contains(&name),
     };
     path.starts_with('_')

@@ -125,9 +125,7 @@ impl State {
         self.details.time_fields = vec![(0, settings.time_fields.clone())];
         self.details.skips_repeats = settings.drops_repeats;
         if let Some(rules) = &settings.rules {
-            self.details.rules = RuleHistory::default();
-            self.details.rules.set(0, rules);
-            self.details.rules.outdated_id = last_id;
+            self.details.rules.replace(rules, last_id);
         }
     }
 

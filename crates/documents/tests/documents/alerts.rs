@@ -571,7 +571,12 @@ fn alerts_follow_arrivals_whatever_the_late_times_are(store: &Store) {
                 .outlines()
                 .into_iter()
                 .filter(|one| one.2.is_none());
-            assert_eq!(firing.count(), 4 * usize::from(is_warm), "minute {minute}");
+            // The last device's readings may be a shuffled backlog, which must not end its alert.
+            assert_eq!(
+                firing.count(),
+                if is_warm { 4 } else { 1 },
+                "minute {minute}"
+            );
         }
     }
 }
@@ -640,4 +645,68 @@ fn a_long_backlog_does_not_end_a_later_excursion(store: &Store) {
         .map(|one| one.2.is_none())
         .collect();
     assert_eq!(firing, [true, true, false]);
+}
+
+test_on_both_sinks!(a_shuffled_or_interrupted_backlog_ends_no_alert_for_six_hours);
+fn a_shuffled_or_interrupted_backlog_ends_no_alert_for_six_hours(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 0);
+    collection.append(NOW, &[(1, NOW, 12), (2, NOW, 12)]);
+    for minute in (1..380).step_by(5) {
+        let mut batch = vec![(1, START + minute * 67 % 1400 * MINUTE, 4)];
+        if [1, 101].contains(&minute) {
+            batch.extend((0..60).map(|number| (2, START + (minute + number) * MINUTE, 4)));
+        }
+        collection.append(NOW + minute * MINUTE, &batch);
+        let firing: Vec<_> = collection
+            .outlines()
+            .iter()
+            .map(|one| one.2.is_none())
+            .collect();
+        assert_eq!(firing, [minute < 366, true], "minute {minute}");
+    }
+}
+
+test_on_both_sinks!(readings_that_keep_arriving_out_of_range_fire_with_any_clock);
+fn readings_that_keep_arriving_out_of_range_fire_with_any_clock(store: &Store) {
+    let seed = std::env::var("ALERTS_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("ALERTS_SEED={seed}");
+    let mut dice = fastrand::Rng::with_seed(seed);
+    let mut collection = Collection::new(store, Condition::Above(8.0), 120);
+    let earlier: Vec<_> = (0..=480)
+        .flat_map(|number| (0..8).map(move |device| (device, START + 3 * number * MINUTE, 4)))
+        .collect();
+    collection.append(NOW, &earlier);
+    for minute in 0..60 {
+        let elapsed = minute * MINUTE;
+        let random = dice.i64(0..1440 * MINUTE);
+        let times = [
+            START + 3 * elapsed,
+            START + 20 * elapsed,
+            NOW - 5 * elapsed - 1,
+            START + random,
+            // These clocks also give times that are later than all others.
+            START + 100 * elapsed,
+            NOW + random,
+            NOW + random - 720 * MINUTE,
+            dice.choice([START, START + random, NOW, NOW + elapsed])
+                .unwrap(),
+        ];
+        let is_warm = minute / 10 % 2 == 1;
+        let value = if is_warm { 12 } else { 4 };
+        let batch: Vec<_> = (0..)
+            .zip(times)
+            .map(|(device, time)| (device, time, value))
+            .collect();
+        collection.append(NOW + elapsed, &batch);
+        let mut firing = collection.outlines();
+        firing.retain(|one| one.2.is_none());
+        if !is_warm {
+            assert!(
+                firing.iter().all(|one| one.0.as_str() > "t/3"),
+                "minute {minute}: {firing:?}"
+            );
+        } else if minute % 10 >= 6 {
+            assert_eq!(firing.len(), times.len(), "minute {minute}: {firing:?}");
+        }
+    }
 }

@@ -178,6 +178,68 @@ def test_a_rebuild_with_senml_keeps_the_readings_and_times_of_earlier_documents(
     until(lambda: api.request("GET", AT, field="v", step="1h").json == before)
 
 
+def test_two_quick_renames_leave_only_the_last_name(node):
+    rule = RULE | {"alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule)
+    report_until_silent(own, "cold/a", "cold/a", id=7, name="n")
+    own.api().put("ingest-rules/%2F/readings", rule | {"device_field": "id"})
+    send(own, [("cold/a", b'{"id": 7, "name": "n", "celsius": 4}')])
+    documents(own.api())
+    own.api().put("ingest-rules/%2F/readings", rule | {"device_field": "name"})
+    until(lambda: firing_topics(own.api(), "dead") == ["cold/a/7"])
+
+
+def test_a_name_that_a_rebuild_keeps_is_silent_until_its_device_reports(node):
+    rule = RULE | {"alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule)
+    report_until_silent(own, "cold/a", "cold/a")
+    own.api().put("ingest-rules/%2F/readings", rule | {"device_field": "id"})
+    correct(own.api(), REBUILD)
+    report_until_silent(own, "cold/a", "cold/a/7", id=7)
+    assert firing_topics(own.api(), "dead") == ["cold/a/7"]
+
+
+SENML = {"senml": True, "time_field": None}
+BY_ID = {"device_field": "id"}
+BY_KEY = {"topic": None, "exchange": "amq.topic", "binding_key": "cold.*"}
+
+
+@pytest.mark.parametrize(("before", "after", "rebuilds", "name"), [
+    (BY_ID, SENML, True, "cold/g/7"), (BY_ID, {"device_field": "serial"}, True, "cold/g/7"),
+    (SENML, {}, True, "cold/g/f"), ({}, BY_ID, True, "cold/g/7"), (BY_ID, {}, False, "cold/g/7"),
+    (BY_KEY | BY_ID, BY_ID, False, "cold.g/7"), (BY_KEY | BY_ID, BY_ID, True, "cold.g/7"),
+])
+def test_a_dead_device_stays_silent_when_its_rule_changes(node, before, after, rebuilds, name):
+    rule = RULE | {"topic": "cold/+", "alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule | before)
+    api = own.api()
+    send(own, [("cold/g", b'{"id": 7, "n": "f/celsius", "v": 4}')])
+    until(lambda: firing_topics(api, "dead"))
+    api.put("ingest-rules/%2F/readings", rule | after)
+    if rebuilds:
+        correct(api, REBUILD)
+    report_until_silent(own, "cold/g", "cold/g")
+    until(lambda: firing_topics(api, "dead") == sorted(["cold/g", name]))
+
+
+@pytest.mark.parametrize(("option", "payload"), [
+    (SENML, [{"n": "f/celsius", "v": 4, "t": at(0) / 1000}]),
+    ({"split_path": "r"}, {"celsius": 9, "r": [{"ts": at(0), "celsius": 4}]}),
+])
+def test_a_rebuild_without_an_option_keeps_the_series_of_its_documents(node, sink, option, payload):
+    def series():
+        return api.get(f"{AT}/fields"), api.get(AT, field="celsius", step="1h", by="topic")
+
+    own = start(node, sink, **option)
+    api = own.api()
+    send(own, [("cold/a", json.dumps(payload).encode())])
+    before = series()
+    api.put("ingest-rules/%2F/readings", RULE)
+    for _ in range(2):
+        correct(api, REBUILD)
+        assert series() == before and all(before)
+
+
 def test_a_new_binding_key_withdraws_only_the_devices_that_it_excludes(node):
     rule = {"topic": None, "exchange": "amq.topic", "alerts": [WARM, DEAD | {"silent_seconds": 1}]}
     own = start(node, **rule, binding_key="cold.*")

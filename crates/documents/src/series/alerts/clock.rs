@@ -1,17 +1,17 @@
 //! Decides when a series is evaluated in the order of arrival, because its times cannot be trusted.
 //!
-//! That begins when only late readings have arrived for some time, and ends with a reading that is
-//! later than all others. The state is stored as a run that is no excursion.
+//! Late readings can then end an excursion, so it takes evidence that they are current: their times
+//! advance no faster than a clock. It ends with a reading that is later than all others. The state
+//! is stored as a run that is no excursion.
 
 use serde::{Deserialize, Serialize};
 
 use crate::series::summary::Reading;
 
-/// Unless they make progress, late readings count as a backlog for this long and this many uploads.
-const BACKLOG_MS_MAX: i64 = 300_000;
-const BACKLOG_UPLOADS_MAX: u32 = 2;
-/// A fast clock that was set back also makes progress, so that counts only for this long.
-const PROGRESS_MS_MAX: i64 = 6 * 3_600_000;
+/// After a backlog, times must keep the pace of a clock for this long.
+const STEADY_MS_MIN: i64 = 300_000;
+/// No backlog takes longer. Without this limit, a device with random times could never end an alert.
+const BACKLOG_MS_MAX: i64 = 6 * 3_600_000;
 /// Readings that arrive within this time are one upload.
 const UPLOAD_MS: i64 = 1000;
 
@@ -37,21 +37,20 @@ pub(super) struct Backlog {
     pub(super) first_id: i64,
     /// The start of the run that follows the first of them, which they may extend.
     pub(super) next_start: Option<Reading>,
+    all: Uploads,
+    /// Those since the times last moved faster than a clock.
+    steady: Uploads,
+}
+
+/// The range of device times and of arrivals of consecutive readings.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Uploads {
     time_min: i64,
     time_max: i64,
-    first_upload: i64,
-    last_upload: i64,
-    /// The time of the first reading in the last upload.
-    #[serde(default)]
-    upload_time: i64,
-    /// For how long after the first upload the backlog is known to have made progress.
-    #[serde(default)]
-    progress_ms: i64,
-    /// The number of uploads from then on.
-    uploads: u32,
-    /// Those of them that moved quickly forward in time, minus those that moved quickly back.
-    #[serde(default)]
-    direction: i64,
+    last_arrival: i64,
+    elapsed_ms: i64,
+    pause_ms_max: i64,
+    count: u32,
 }
 
 impl Clock {
@@ -66,65 +65,74 @@ impl Backlog {
         Self {
             first_id: first.id,
             next_start,
-            time_min: first.time,
-            time_max: first.time,
-            first_upload: arrival,
-            last_upload: arrival,
-            upload_time: first.time,
-            progress_ms: 0,
-            uploads: 1,
-            direction: 0,
+            all: Uploads::new(first.time, arrival),
+            steady: Uploads::new(first.time, arrival),
         }
     }
 
     pub(super) fn add(&mut self, time: i64, arrival: i64) {
-        self.time_min = self.time_min.min(time);
-        self.time_max = self.time_max.max(time);
-        self.first_upload = self.first_upload.min(arrival);
-        if (arrival - self.last_upload).abs() >= UPLOAD_MS {
-            self.add_upload(time, arrival);
+        self.all.add(time, arrival);
+        self.steady.add(time, arrival);
+        if !self
+            .steady
+            .fits_in(self.steady.elapsed_ms.max(STEADY_MS_MIN))
+        {
+            self.steady = Uploads::new(time, arrival);
         }
     }
 
-    /// A backlog makes progress if its uploads move quickly, and mostly in one direction.
-    fn add_upload(&mut self, time: i64, arrival: i64) {
-        let step = time - self.upload_time;
-        if step.abs() > 2 * (arrival - self.last_upload) {
-            self.direction += step.signum();
-        }
-        let makes_progress = 3 * self.direction.abs() >= 2 * i64::from(self.uploads);
-        self.upload_time = time;
-        self.last_upload = arrival;
-        self.uploads = self.uploads.saturating_add(1);
-
-        let elapsed = arrival - self.first_upload;
-        if makes_progress && self.needs_progress() && elapsed < PROGRESS_MS_MAX {
-            self.progress_ms = elapsed;
-            self.uploads = 1;
-            self.direction = 0;
-        }
-    }
-
-    fn needs_progress(&self) -> bool {
-        self.uploads > BACKLOG_UPLOADS_MAX
-            && self.last_upload - self.first_upload - self.progress_ms >= BACKLOG_MS_MAX
-    }
-
-    /// Whether the times advance too slowly for a device that is catching up.
+    /// Whether the times advance too slowly for a device that is catching up. A pause in a fast
+    /// backlog does not make it slow.
     pub(super) fn is_slow(&self) -> bool {
-        self.time_max - self.time_min <= 2 * (self.last_upload - self.first_upload)
+        let all = self.all;
+        (all == self.steady && all.fits_in(all.elapsed_ms)) || all.fits_in(all.active_ms())
     }
 
-    /// Whether the readings have been late for too long to be a backlog.
+    /// Whether the readings must be taken for current ones.
     pub(super) fn is_overdue(&self, for_seconds: u64) -> bool {
-        let elapsed = self.last_upload - self.first_upload;
-        let keeps_sending = self.uploads > BACKLOG_UPLOADS_MAX;
+        let Self { all, steady, .. } = self;
         if !self.is_slow() {
-            return self.needs_progress();
+            return all.active_ms() >= BACKLOG_MS_MAX
+                || (steady.active_ms() >= STEADY_MS_MIN && steady.fits_in(steady.active_ms()));
         }
         // Half of `for_seconds` passes before the readings can form an excursion in the past.
         let wait = (for_seconds.cast_signed() * 500).clamp(SLOW_WAIT_MS_MIN, SLOW_WAIT_MS_MAX);
         // A single repeat can be a redelivery.
-        elapsed >= wait && (keeps_sending || self.time_max > self.time_min)
+        all.elapsed_ms >= wait && (all.count > 2 || all.time_max > all.time_min)
+    }
+}
+
+impl Uploads {
+    fn new(time: i64, arrival: i64) -> Self {
+        Self {
+            time_min: time,
+            time_max: time,
+            last_arrival: arrival,
+            elapsed_ms: 0,
+            pause_ms_max: 0,
+            count: 1,
+        }
+    }
+
+    fn add(&mut self, time: i64, arrival: i64) {
+        self.time_min = self.time_min.min(time);
+        self.time_max = self.time_max.max(time);
+        let pause = arrival - self.last_arrival;
+        if pause.abs() >= UPLOAD_MS {
+            self.last_arrival = arrival;
+            self.elapsed_ms += pause.max(0);
+            self.pause_ms_max = self.pause_ms_max.max(pause);
+            self.count = self.count.saturating_add(1);
+        }
+    }
+
+    /// The longest pause is left out, because the device may have been offline.
+    fn active_ms(&self) -> i64 {
+        self.elapsed_ms - self.pause_ms_max
+    }
+
+    /// Whether a clock at up to twice the right speed can show these times within a duration.
+    fn fits_in(&self, duration_ms: i64) -> bool {
+        self.time_max - self.time_min <= 2 * duration_ms
     }
 }

@@ -46,6 +46,7 @@ impl Tables<'_> {
             !run.deleted_ids.is_empty()
                 && run.condition.silence_ms().is_none()
                 && run.clock.is_none()
+                && !run.is_streak
         });
         alerts.has_marked_runs |= !runs.is_empty();
         state.details.alerts = Some(alerts);

@@ -6,6 +6,7 @@
 //! run needs the readings of that run.
 
 mod arrival;
+mod streak;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -153,9 +154,12 @@ impl Evaluator {
         let revision = alerts.revision;
         let added_runs = alerts.added_runs;
         let mut runs = Vec::new();
+        let mut streaks = Vec::new();
         checks.retain_mut(|check| {
             let stored = latest.get(&check.series.number).copied();
+            let open = check.take_streaks();
             runs.extend(check.check_clock(stored, alerts));
+            streaks.extend(check.streak(open));
             !check.clock.is_wrong
         });
         let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
@@ -167,6 +171,7 @@ impl Evaluator {
         for (check, lookup) in checks.into_iter().zip(&lookups) {
             runs.extend(check.apply(lookup, alerts));
         }
+        streak::apply_all(streaks, &mut runs, alerts);
         tables.save_changes(runs, alerts, revision)?;
         tables.trim_runs(alerts, added_runs)
     }

@@ -1,22 +1,14 @@
 //! Decides for each device what a change of the rules means for its alerts.
 //!
-//! Invariant: an old name can be silent until a later reading is known to come from its device.
-//! Names are compared whole, and an expired document proves nothing.
+//! Invariant: a name can be silent for as long as its rule selects the topic of its messages.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
 use super::run::Run;
-use super::silence::{DOCUMENTS_PER_SELECT, last_arrivals};
-use super::table::sql_list;
-use super::uncounted::RecentArrivals;
-use crate::Error;
-use crate::document::{Row, filter_matches, key_matches, leaves};
-use crate::series::reading_rule::ReadingRule;
-use crate::series::tables::Tables;
-use crate::series::{State, readings};
+use crate::document::{filter_matches, key_matches};
 
 /// The number of changes that are kept for each rule, and of rules beyond which removed ones are not.
 const HISTORY_MAX: usize = 16;
@@ -41,24 +33,14 @@ pub(super) struct NamingHistory(BTreeMap<String, Vec<(u64, Vec<Reader>)>>);
 
 /// What a change of readers does to a series.
 #[derive(PartialEq)]
-enum Outcome {
+pub(super) enum Outcome {
     Unchanged,
     /// The rule no longer gets its messages.
     Unselected,
     /// Its messages are read differently.
-    Changed {
-        /// Whether its name was the topic of its messages, without a device.
-        was_whole_topic: bool,
-    },
-}
-
-/// Why a name cannot be silent.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Forgotten {
-    /// The rule no longer gets its messages.
-    Unselected,
-    /// Its device has reported under a new name.
-    Renamed,
+    Changed,
+    /// Its messages are stored with a routing key instead of a topic name, or the reverse.
+    Respelled,
 }
 
 impl Reader {
@@ -103,11 +85,28 @@ impl NamingHistory {
         }
     }
 
-    fn change_after(&self, rule: &str, id: i64) -> Option<&(u64, Vec<Reader>)> {
-        self.0
-            .get(rule)?
-            .iter()
+    /// Returns what has changed for a name since its last document.
+    pub(super) fn outcome(&self, definition: &Definition, topic: &str, id: i64) -> Outcome {
+        let mut changes = self.0.get(&definition.rule).into_iter().flatten();
+        let earlier = changes
             .find(|(last_id, _)| last_id.cast_signed() >= id)
+            .map_or(&[][..], |(_, readers)| readers);
+        let readers = &definition.readers;
+        let outcome = compare(topic, earlier, readers);
+        if outcome == Outcome::Unselected && may_be_device(topic, readers) {
+            // A rebuild gives the present names to earlier documents.
+            return Outcome::Changed;
+        }
+        // The definition's filter is made for the present names.
+        let is_old_name = outcome != Outcome::Unchanged
+            && earlier
+                .last()
+                .is_some_and(|own| prefixes(topic).any(|prefix| own.matches(prefix)));
+        if is_old_name || definition.selects_topic(topic) {
+            outcome
+        } else {
+            Outcome::Unselected
+        }
     }
 }
 
@@ -118,113 +117,6 @@ pub(super) fn is_outdated(run: &Run, old: &Definition, new: &Definition) -> bool
         return !run.is_excursion && !run.is_renamed;
     }
     compare(&run.topic, &old.readers, &new.readers) != Outcome::Unchanged
-}
-
-/// Returns the devices that the rule no longer selects, or that have reported under a new name.
-/// Each device is a topic with the id of its last document.
-pub(super) fn forgotten_topics<'a>(
-    tables: &mut Tables<'_>,
-    history: &NamingHistory,
-    definition: &Definition,
-    recent: Option<&RecentArrivals>,
-    devices: impl Iterator<Item = (&'a str, i64)>,
-) -> Result<HashMap<String, Forgotten>, Error> {
-    let mut forgotten = HashMap::new();
-    let mut candidates = Vec::new();
-    let mut devices = devices.peekable();
-    if devices.peek().is_none() {
-        return Ok(forgotten);
-    }
-    let state = tables.existing_state()?;
-    for (topic, last_id) in devices {
-        let (change_id, outcome) = history.change_after(&definition.rule, last_id).map_or(
-            (last_id, Outcome::Unchanged),
-            |(id, readers)| {
-                (
-                    id.cast_signed(),
-                    compare(topic, readers, &definition.readers),
-                )
-            },
-        );
-        let was_whole_topic = match outcome {
-            // The change can be older than the alert.
-            Outcome::Unchanged if state.details.rules.may_rename(last_id.cast_unsigned()) => false,
-            Outcome::Unchanged => continue,
-            Outcome::Unselected => {
-                forgotten.insert(topic.to_owned(), Forgotten::Unselected);
-                continue;
-            }
-            Outcome::Changed { was_whole_topic } => was_whole_topic,
-        };
-        candidates.push(Candidate {
-            topic,
-            was_whole_topic,
-            last_id,
-            change_id,
-        });
-    }
-    for topic in renamed_topics(tables, &state, definition, recent, &candidates)? {
-        forgotten.insert(topic.to_owned(), Forgotten::Renamed);
-    }
-    Ok(forgotten)
-}
-
-/// Returns the old names of the devices that have reported since their change.
-fn renamed_topics<'a>(
-    tables: &mut Tables<'_>,
-    state: &State,
-    definition: &Definition,
-    recent: Option<&RecentArrivals>,
-    devices: &[Candidate<'a>],
-) -> Result<Vec<&'a str>, Error> {
-    let names = present_names(tables, state, &definition.readers, devices)?;
-    let mut by_name = Vec::new();
-    let mut by_topic = Vec::new();
-    for device in devices {
-        let own = names.get(&device.last_id).map_or(&[][..], Vec::as_slice);
-        if own.is_empty() && device.was_whole_topic {
-            by_topic.push((device, device.topic));
-        }
-        let new_names = own.iter().filter(|name| *name != device.topic);
-        by_name.extend(new_names.map(|name| (device, name.as_str())));
-    }
-    let wanted: HashSet<_> = by_name
-        .iter()
-        .chain(&by_topic)
-        .map(|(_, name)| *name)
-        .collect();
-    if wanted.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let arrivals = last_arrivals(tables, recent, |topic, field| {
-        definition.selects_field(field) && prefixes(topic).any(|prefix| wanted.contains(prefix))
-    })?;
-    let last_ids: HashMap<_, _> = arrivals
-        .into_iter()
-        .filter_map(|(topic, own)| Some((topic, own.iter().max()?.id)))
-        .collect();
-    by_name.retain(|(device, name)| last_ids.get(*name) > Some(&device.change_id));
-    if !by_topic.is_empty() {
-        let ids: Vec<_> = last_ids.into_values().collect();
-        let last_ids = last_ids_by_message_topic(tables, &ids)?;
-        by_topic.retain(|(device, topic)| last_ids.get(*topic) > Some(&device.change_id));
-    }
-    Ok(by_name
-        .iter()
-        .chain(&by_topic)
-        .map(|(device, _)| device.topic)
-        .collect())
-}
-
-/// A device that has not reported under its old name since that may have changed.
-struct Candidate<'a> {
-    topic: &'a str,
-    /// Whether every message with this topic is known to have counted for the old name.
-    was_whole_topic: bool,
-    last_id: i64,
-    /// The collection's last document before the change, or else `last_id`.
-    change_id: i64,
 }
 
 /// A series does not record where its device's name begins, so every prefix is considered.
@@ -244,26 +136,40 @@ fn compare(topic: &str, old: &[Reader], new: &[Reader]) -> Outcome {
             .iter()
             .find(|own| own.exchange == new_own.exchange && own.matches(prefix))
             .unwrap_or(new_own);
-        let is_selected = ignores_key || new_own.matches(prefix);
+        let is_selected = ignores_key
+            || new_own.matches(prefix)
+            || (old_own.exchange.is_some() && new_own.matches(&topic_name(prefix)));
         let mqtt_before = mqtt_reader(old, prefix);
         let has_devices =
             before.naming.is_some() || mqtt_before.is_some_and(|own| own.naming.is_some());
         if !is_selected || (prefix != topic && !has_devices) {
             continue;
         }
-        let mqtt_continues = match (mqtt_before, mqtt_reader(new, prefix)) {
+        let mqtt_after = mqtt_reader(new, prefix);
+        let had_key = mqtt_before.unwrap_or(before).exchange.is_some();
+        if had_key != mqtt_after.unwrap_or(after).exchange.is_some() {
+            return Outcome::Respelled;
+        }
+        let mqtt_continues = match (mqtt_before, mqtt_after) {
             (Some(before), Some(after)) => after.continues(before),
             (None, None) => true,
             (Some(_), None) | (None, Some(_)) => false,
         };
         if !after.continues(before) || !mqtt_continues {
-            return Outcome::Changed {
-                was_whole_topic: !has_devices,
-            };
+            return Outcome::Changed;
         }
         outcome = Outcome::Unchanged;
     }
     outcome
+}
+
+/// Whether a name can be that of a device within a selected topic.
+fn may_be_device(topic: &str, readers: &[Reader]) -> bool {
+    let Some(own) = readers.last() else {
+        return false;
+    };
+    readers.iter().any(|reader| reader.naming.is_some())
+        && prefixes(topic).skip(1).any(|prefix| own.matches(prefix))
 }
 
 /// Returns the MQTT rule that reads an exchange rule's messages if they are published with MQTT.
@@ -275,96 +181,16 @@ fn mqtt_reader<'a>(readers: &'a [Reader], topic: &str) -> Option<&'a Reader> {
 }
 
 /// Returns the routing key of an MQTT topic name.
-fn routing_key(topic: &str) -> String {
+pub(super) fn routing_key(topic: &str) -> String {
     topic.replace('.', "%2E").replace('/', ".")
 }
 
 /// Returns the MQTT topic name of a routing key.
-fn topic_name(key: &str) -> String {
+pub(super) fn topic_name(key: &str) -> String {
     key.replace('.', "/").replace("%2E", ".")
 }
 
 /// Returns a topic and its parents, the longest first.
-fn prefixes(topic: &str) -> impl Iterator<Item = &str> {
+pub(super) fn prefixes(topic: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(topic), |rest| Some(rest.rsplit_once('/')?.0))
-}
-
-/// Returns the topics that the present rules give to the devices' last documents, by their ids.
-fn present_names(
-    tables: &mut Tables<'_>,
-    state: &State,
-    readers: &[Reader],
-    devices: &[Candidate<'_>],
-) -> Result<HashMap<i64, Vec<String>>, Error> {
-    let (text, _) = tables.document_sql();
-    let mut names = HashMap::new();
-    for devices in devices.chunks(DOCUMENTS_PER_SELECT) {
-        let select = format!(
-            "SELECT id, topic, {text} FROM {} WHERE id IN ({})",
-            tables.db.table(tables.name.as_str()),
-            sql_list(devices.iter().map(|device| device.last_id))
-        );
-        tables.db.select(&select, None, &mut |row| {
-            let as_new = Row {
-                id: u64::MAX,
-                topic: row.text(1)?.to_owned(),
-                received_at: 0,
-                doc: row.text(2)?.to_owned(),
-            };
-            names.insert(row.integer(0)?, names_of(as_new, state, readers));
-            Ok(())
-        })?;
-    }
-    Ok(names)
-}
-
-/// Returns the names that a document's message would get. A rule whose device field the document
-/// lacks gives it none.
-fn names_of(mut row: Row, state: &State, readers: &[Reader]) -> Vec<String> {
-    let rules = state.details.rules.rules_of(row.id).unwrap_or_default();
-    let name_from = |row: &Row, rule: Option<&ReadingRule>| {
-        let rule = rule?;
-        let name = readings::series_topic(row, rule);
-        (rule.device_field.is_none() || name != row.topic).then(|| name.into_owned())
-    };
-    let own_rule = ReadingRule::find(rules, &row);
-    let exchange = readers.last().and_then(|own| own.exchange.as_deref());
-    let has_key = leaves::text_at(&row.doc, "_exchange").is_some();
-    let mut names = Vec::from_iter(name_from(&row, own_rule));
-    if has_key && (exchange.is_none() || mqtt_reader(readers, &row.topic).is_some()) {
-        // The document does not record whether it was published with MQTT.
-        row.topic = topic_name(&row.topic);
-        let rule = rules
-            .iter()
-            .find(|rule| rule.exchange.is_none() && filter_matches(&rule.filter, &row.topic));
-        names.extend(name_from(&row, rule));
-    } else if !has_key && exchange.is_some() && own_rule.is_none() {
-        row.topic = routing_key(&row.topic);
-        let rule = rules.iter().find(|rule| {
-            rule.exchange.as_deref() == exchange && key_matches(&rule.filter, &row.topic)
-        });
-        names.extend(name_from(&row, rule));
-    }
-    names
-}
-
-/// Returns the highest of the ids for each topic of the documents that still exist.
-fn last_ids_by_message_topic(
-    tables: &mut Tables<'_>,
-    ids: &[i64],
-) -> Result<HashMap<String, i64>, Error> {
-    let mut last_ids = HashMap::new();
-    for ids in ids.chunks(DOCUMENTS_PER_SELECT) {
-        let select = format!(
-            "SELECT id, topic FROM {} WHERE id IN ({})",
-            tables.db.table(tables.name.as_str()),
-            sql_list(ids.iter().copied())
-        );
-        tables.db.select(&select, None, &mut |row| {
-            let id = last_ids.entry(row.text(1)?.to_owned()).or_insert(0_i64);
-            *id = row.integer(0)?.max(*id);
-            Ok(())
-        })?;
-    }
-    Ok(last_ids)
 }

@@ -13,6 +13,10 @@ const STEP_MS_MIN: i64 = 30 * 86_400_000;
 
 /// A row of the table of alerts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a key of the stored row"
+)]
 pub(super) struct Run {
     pub(super) id: u64,
     /// The number of the definition, or 0 once readings no longer affect the run.
@@ -29,6 +33,9 @@ pub(super) struct Run {
     /// Whether the row only records that the device has reported under a new name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_renamed: bool,
+    /// Whether the span has times of arrival, and is independent of the series' other runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_streak: bool,
     /// The positions of the excursion's start and end in the feed, or 0.
     pub(super) raised: u64,
     pub(super) resolved: u64,
@@ -82,6 +89,7 @@ impl Run {
             is_excursion: false,
             is_approximate: false,
             is_renamed: false,
+            is_streak: false,
             raised: 0,
             resolved: 0,
             revision: id,
@@ -119,10 +127,15 @@ impl Run {
         }
     }
 
+    /// Returns for how long the readings of a span have arrived. The longest pause is left out,
+    /// because the device may have been offline.
+    pub(super) fn arrival_ms(&self, span: &Span) -> i64 {
+        (span.last.id - span.first.id) / 1000 - self.pause_ms_max
+    }
+
     /// Whether readings have arrived for `seconds` from a clock that runs at less than half speed.
-    /// The longest pause is left out, because the device may have been offline.
     pub(super) fn lasts_by_arrival(&self, span: &Span, seconds: u64) -> bool {
-        let elapsed = (span.last.id - span.first.id) / 1000 - self.pause_ms_max;
+        let elapsed = self.arrival_ms(span);
         elapsed / 1000 >= seconds.cast_signed()
             && elapsed > 2 * (span.last.time - span.times().0)
             && span.end.is_none_or(|end| end.id > span.last.id)

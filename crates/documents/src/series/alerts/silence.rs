@@ -8,9 +8,10 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
-use super::renaming::{Forgotten, forgotten_topics};
+use super::renaming::Outcome;
 use super::run::{Run, Span};
 use super::state::AlertState;
+use super::succession::renamed_topics;
 use super::table::sql_list;
 use super::uncounted::RecentArrivals;
 use crate::Error;
@@ -107,17 +108,17 @@ pub(super) fn end_runs(
             }
             continue;
         };
-        if !alerts.applies(run.definition, &run.topic) {
+        if !alerts.applies(run) {
             run.withdraw(now, alerts);
         } else if run.condition.silence_ms().is_some() && last.id > run.span.first.id {
             let time = last.time.max(run.span.first.time);
             run.end_with(to_reading(Arrival { time, ..last }), alerts);
         }
     }
-    withdraw_forgotten(tables, alerts, runs, recent, now)
+    withdraw_renamed(tables, alerts, runs, recent, now)
 }
 
-fn withdraw_forgotten(
+fn withdraw_renamed(
     tables: &mut Tables<'_>,
     alerts: &mut AlertState,
     runs: &mut Vec<Run>,
@@ -132,17 +133,14 @@ fn withdraw_forgotten(
             .iter()
             .filter(|run| is_silence(run))
             .map(|run| (run.topic.as_str(), run.span.first.id));
-        let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, devices)?;
+        let topics = renamed_topics(tables, &alerts.namings, &definition, recent, devices)?;
         let mut renamed = Vec::new();
-        for run in runs.iter_mut().filter(|run| is_silence(run)) {
-            let Some(&reason) = forgotten.get(&run.topic) else {
-                continue;
-            };
-            if reason == Forgotten::Renamed {
-                renamed.push(
-                    Run::new(number, &definition, &run.topic, run.span, alerts).into_renamed(),
-                );
-            }
+        for run in runs
+            .iter_mut()
+            .filter(|run| is_silence(run) && topics.contains(&run.topic))
+        {
+            renamed
+                .push(Run::new(number, &definition, &run.topic, run.span, alerts).into_renamed());
             run.withdraw(now, alerts);
         }
         runs.extend(renamed);
@@ -181,19 +179,19 @@ fn start_silences(
         next_due = next_due.min(coverage.to + length);
         let mut silent = Vec::new();
         let mut devices = last_arrivals(tables, recent, |topic, field| {
-            definition.selects_field(field)
-                && definition.selects_topic(topic)
-                && !known.contains(&(number, topic))
+            definition.selects_field(field) && !known.contains(&(number, topic))
         })?;
+        devices.retain(|topic, arrivals| {
+            outcome(alerts, &definition, topic, arrivals) != Outcome::Unselected
+        });
         let last_ids = devices
             .iter()
             .filter_map(|(topic, arrivals)| Some((topic.as_str(), arrivals.iter().max()?.id)));
-        let forgotten = forgotten_topics(tables, &alerts.namings, &definition, recent, last_ids)?;
-        devices.retain(|topic, _| forgotten.get(topic) != Some(&Forgotten::Unselected));
+        let renamed = renamed_topics(tables, &alerts.namings, &definition, recent, last_ids)?;
         for (topic, arrivals) in devices {
             let mut last = arrivals.iter().copied().max().unwrap_or_default();
             let is_full = (started.len() + silent.len()) as u64 >= rows_max;
-            if forgotten.contains_key(&topic) {
+            if renamed.contains(&topic) {
                 if is_full {
                     next_due = next_due.min(coverage.to);
                 } else {
@@ -229,12 +227,23 @@ fn start_silences(
         for (mut run, arrivals) in silent {
             let is_own = arrivals
                 .iter()
-                .any(|arrival| !foreign.contains(&arrival.id));
+                .any(|arrival| !foreign.contains(&arrival.id))
+                || outcome(alerts, &definition, &run.topic, &arrivals) == Outcome::Respelled;
             run.update(run.span, is_own, alerts);
             started.push(run);
         }
     }
     Ok((started, next_due))
+}
+
+fn outcome(
+    alerts: &AlertState,
+    definition: &Definition,
+    topic: &str,
+    arrivals: &[Arrival],
+) -> Outcome {
+    let last_id = arrivals.iter().max().map_or(0, |last| last.id);
+    alerts.namings.outcome(definition, topic, last_id)
 }
 
 /// Returns those of the ids whose documents exist and do not belong to the definition's rule.

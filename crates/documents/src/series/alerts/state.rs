@@ -9,7 +9,8 @@ use std::hash::{BuildHasher, RandomState};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
-use super::renaming::NamingHistory;
+use super::renaming::{NamingHistory, Outcome};
+use super::run::Run;
 use super::uptime::Uptime;
 
 /// The epoch of a copy that matches no other.
@@ -162,9 +163,14 @@ impl AlertState {
         Some(definition)
     }
 
-    /// Whether the definition with this number exists and selects the topic.
-    pub(super) fn applies(&self, number: u64, topic: &str) -> bool {
-        self.definition(number)
-            .is_some_and(|own| own.selects_topic(topic))
+    /// Whether a run's definition exists and selects its device.
+    pub(super) fn applies(&self, run: &Run) -> bool {
+        self.definition(run.definition).is_some_and(|own| {
+            if own.condition.silence_ms().is_some() {
+                self.namings.outcome(own, &run.topic, run.span.first.id) != Outcome::Unselected
+            } else {
+                own.selects_topic(&run.topic)
+            }
+        })
     }
 }
