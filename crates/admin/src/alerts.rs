@@ -74,6 +74,7 @@ impl Alerts {
         backup: Arc<Monitor>,
     ) {
         messages::register_service(&self, &node);
+        restore::register_service(&self, &node);
         tokio::join!(
             self.route.compare_loop(&node, &doctor),
             findings::observe_loop(&self, &node, &doctor),

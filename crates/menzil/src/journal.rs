@@ -15,6 +15,7 @@ mod stats;
 
 use std::path::Path;
 
+use menzil_backup::RestoreNotice;
 use menzil_cluster::{Logs, is_replica_record};
 use menzil_journal::{Dumped, OpenError, OsDisk, Report};
 use menzil_model::Position;
@@ -143,6 +144,14 @@ fn repair(
     // A repair changes the journal's history, so the directory must start a new continuous backup.
     menzil_backup::reset_identity(dir)
         .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
+    // It can also lose the records of alerts. A full disk must not prevent the repair.
+    if RestoreNotice::read(dir).is_none()
+        && let Err(error) = RestoreNotice::default().write(dir)
+    {
+        print(&format!(
+            "warning: alert_url will not be told of this repair: {error}\n"
+        ));
+    }
     let mut summaries = Vec::new();
     // The callback salvages a virtual host that has lost its checkpoint.
     let repaired = menzil_journal::repair_with(disk, &mut |shard| {

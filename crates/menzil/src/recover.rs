@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use menzil_backup::RestoreNotice;
 use menzil_server::refounding::Recovery;
 
 use crate::{Failure, journal, print};
@@ -34,6 +35,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
              others and repeat the command with --accept-data-loss",
         ));
     }
+    // The other members may have sent alerts that this node has no record of.
+    RestoreNotice::default()
+        .write(&arguments.data_dir)
+        .map_err(Failure::new)?;
     let name = recovery.run().map_err(Failure::new)?;
     print(&format!(
         "{name} is the only member of a new cluster; start it, then add nodes with empty data \

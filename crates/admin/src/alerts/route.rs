@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use menzil_cluster::NodeId;
@@ -28,6 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Route {
     /// Whether each other member has `alert_url`.
     answers: Arc<Mutex<BTreeMap<NodeId, bool>>>,
+    /// The number of relayed requests that have failed. Each failure selects the next member.
+    relay_failures: AtomicUsize,
 }
 
 impl Route {
@@ -61,21 +64,28 @@ impl Route {
     }
 
     async fn relay(&self, node: &Node, cluster: &Cluster, body: &Value) -> Result<(), Failure> {
-        let member = self
-            .members_with(node, Some(true))
-            .into_iter()
-            .filter(|member| cluster.view().live_nodes.contains(&member.id))
-            .min_by_key(|member| member.id)
-            .ok_or_else(|| {
-                Failure::Unreachable("no node that has this setting is reachable".to_owned())
-            })?;
-        cluster
-            .peers
-            .call(member.id, POST_SERVICE, body)
-            .await
-            .map_err(|error| {
-                Failure::Unreachable(format!("cannot send through node {}: {error}", member.name))
-            })?
+        let mut members = self.members_with(node, Some(true));
+        members.retain(|member| cluster.view().live_nodes.contains(&member.id));
+        members.sort_by_key(|member| member.id);
+        let index = self.relay_failures.load(Ordering::Relaxed) % members.len().max(1);
+        let member = members.get(index).ok_or_else(|| {
+            Failure::Unreachable("no node that has this setting is reachable".to_owned())
+        })?;
+        let unreachable = |reason: String| {
+            Failure::Unreachable(format!(
+                "cannot send through node {}: {reason}",
+                member.name
+            ))
+        };
+        let result = match cluster.peers.call(member.id, POST_SERVICE, body).await {
+            Ok(Err(Failure::Unreachable(reason))) => Err(unreachable(reason)),
+            Ok(result) => result,
+            Err(error) => Err(unreachable(error.to_string())),
+        };
+        if result.is_err() {
+            self.relay_failures.fetch_add(1, Ordering::Relaxed);
+        }
+        result
     }
 
     /// Learns which members have `alert_url`, until the server stops.

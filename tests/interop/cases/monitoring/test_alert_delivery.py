@@ -240,6 +240,36 @@ def test_a_node_without_the_url_is_reported_and_sends_through_another(receiver):
         assert {receiver.wait(WARM, status)["node"] for status in ("firing", "resolved")} == {second.name}
 
 
+def test_a_node_without_the_url_tries_each_node_that_has_one(receiver):
+    receiver.status = lambda request: 404 if "wrong" in request.line else 200
+    with Cluster(1) as cluster:
+        first = cluster.leader()
+        for url in receiver.url + "wrong", receiver.url:
+            cluster.settings = [f"alert_url={url}"]
+            cluster.join()
+        first.api().put("ingest-rules/%2F/readings", RULE)
+        send_reading(first.api(), "a", 12)
+        assert receiver.wait(WARM)["node"] == first.name
+
+
+def test_a_recovery_is_reported_and_other_nodes_then_repeat_their_alerts(receiver):
+    receiver.status = lambda request: 400 if b"RESTORED" in request.body else 200
+    with Cluster(1, [f"alert_url={receiver.url}"]) as cluster:
+        first = cluster.leader()
+        first.stop()
+        first.run("cluster", "recover", "--accept-data-loss", "--data-dir", first.data)
+        first.start()
+        second = cluster.join()
+        cluster.wait_until_replicated()
+        second.ctl("move_leader", second.name)
+        second.api().put("ingest-rules/%2F/readings", RULE)
+        send_reading(second.api(), "a", 12)
+        assert receiver.wait(WARM)["node"] == second.name
+        receiver.status = lambda _: 200
+        [notice] = until(lambda: [body for body in receiver.bodies() if body["status"] == "restored"])
+        until(lambda: WARM in str(receiver.bodies()[receiver.bodies().index(notice):]))
+
+
 def refused_excursion(api, receiver):
     api.put("ingest-rules/%2F/readings", RULE)
     for celsius in 12, 4:
