@@ -220,6 +220,7 @@ impl Examination<'_> {
         }
 
         state.hosts = hosts;
+        self.largest_queues.observe_collections(ingest);
         state
             .alarms
             .examine(node, now, &self.largest_queues, &mut report);

@@ -37,6 +37,9 @@ const SERIES_READS_MAX: usize = 4;
 /// for each element can become far larger than its message.
 const ROW_BYTES_MAX: usize = 12 << 20;
 
+/// About what a row takes in addition to its message.
+const ROW_OVERHEAD_BYTES: u64 = 200;
+
 /// How many messages are held in memory at a time while they are turned into rows.
 const LOADED_MESSAGES_MAX: usize = 512;
 
@@ -51,6 +54,8 @@ pub(crate) struct Batch {
     pub(crate) flaws: Vec<(PayloadWarning, usize)>,
     /// The memory that the rows occupy.
     bytes: usize,
+    /// The size that the rows would have if no message were split.
+    entry_bytes: u64,
     /// Entries whose message cannot be read.
     pub(crate) damaged: Vec<Sequence>,
     /// The cursor once the rows are stored.
@@ -78,6 +83,7 @@ impl Batch {
             rows: Vec::new(),
             flaws: Vec::new(),
             bytes: 0,
+            entry_bytes: 0,
             damaged: Vec::new(),
             cursor,
             last: after,
@@ -102,11 +108,31 @@ impl Batch {
         Ok((batch.last != after).then_some(batch))
     }
 
-    /// Estimates the size of the rows of all entries after `cursor` and up to `last`.
-    pub(crate) fn projected_bytes(&self, cursor: Cursor, last: Sequence) -> u64 {
-        let count = self.cursor.sequence.saturating_sub(cursor.sequence).max(1);
-        let waiting_count = last.0.saturating_sub(cursor.sequence).max(count);
-        (self.bytes as u64).saturating_mul(waiting_count) / count
+    pub(crate) fn row_bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
+    /// Estimates the size of this batch's rows and those of all later entries, up to `bytes_max`.
+    pub(crate) fn projected_bytes(
+        &self,
+        shard: &ShardDriver,
+        backlog: QueueId,
+        bytes_max: u64,
+    ) -> u64 {
+        // The rows of a split array are a multiple of their message.
+        let factor = (self.row_bytes() / self.entry_bytes.max(1)).max(1);
+        let mut bytes = self.row_bytes();
+        let mut after = self.last;
+        let mut has_more = self.has_more;
+        while has_more && bytes < bytes_max {
+            has_more = false;
+            for entry in peek_entries(shard, backlog, after, bytes_max) {
+                bytes += (entry.total_bytes() + ROW_OVERHEAD_BYTES) * factor;
+                after = entry.sequence();
+                has_more = entry.behind > 0;
+            }
+        }
+        bytes.min(bytes_max)
     }
 
     /// Returns whether the entries may be loaded now.
@@ -174,6 +200,7 @@ impl Batch {
 
     fn add(&mut self, rules: &Rules, PeekedItem { entry, message }: PeekedItem) {
         self.cursor.sequence = entry.sequence().0;
+        self.entry_bytes += entry.total_bytes() + ROW_OVERHEAD_BYTES;
         let Some(message) = message else {
             self.damaged.push(entry.sequence());
             return;

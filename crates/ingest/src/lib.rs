@@ -32,6 +32,7 @@ mod writer;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use menzil_base::config::Settings;
@@ -76,6 +77,8 @@ pub struct Ingest {
     /// The feeder of each virtual host. A feeder removes itself when it has nothing left to do.
     feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
     large_reads: Arc<large_reads::LargeReads>,
+    /// The size of the batches that are being stored.
+    claimed_disk_bytes: AtomicU64,
     /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
@@ -123,6 +126,7 @@ impl Ingest {
             store,
             feeders: Mutex::default(),
             large_reads: Arc::default(),
+            claimed_disk_bytes: AtomicU64::new(0),
             progress: Notify::new(),
             is_journal_open: RwLock::new(true),
             downtime: Mutex::default(),

@@ -135,7 +135,7 @@ impl Writer {
         };
         let began = Instant::now();
         let must_wait =
-            self.space.is_still_waiting(target) || self.series.delays_batches(target, cursor);
+            self.space.is_still_waiting(target)? || self.series.delays_batches(target, cursor);
         let mut next_batch = if must_wait {
             None
         } else {
@@ -147,10 +147,9 @@ impl Writer {
             let Some(batch) = next_batch.take() else {
                 break;
             };
-            let backlog_bytes = batch.projected_bytes(cursor, target.backlog.last);
-            if !self.space.admit(target, backlog_bytes) {
+            let Some(_claim) = self.space.admit(target, &batch)? else {
                 break;
-            }
+            };
             if batch.has_more && number < batches_max && began.elapsed() < TURN_TIME_MAX {
                 next_batch = self.store_and_read_next(target, &batch, cursor)?;
             } else {

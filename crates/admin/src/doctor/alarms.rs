@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
 use menzil_core::{BacklogKind, QueueView, Resource};
+use menzil_ingest::Ingest;
 use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
 use menzil_node::monitoring::views;
@@ -63,6 +64,16 @@ impl LargestQueues {
             queue.ready_bytes + queue.unsettled_bytes,
             name,
         );
+    }
+
+    pub(super) fn observe_collections(&mut self, ingest: &Ingest) {
+        if self.is_collecting {
+            for (vhost, file) in ingest.files() {
+                insert_if_largest(&mut self.by_disk, file.disk_bytes(), || {
+                    format!("the documents in {}", quoted(&vhost))
+                });
+            }
+        }
     }
 
     /// Returns a sentence that lists the largest holders, with a leading space; empty without any.

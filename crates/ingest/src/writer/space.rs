@@ -2,22 +2,21 @@
 //!
 //! Blocking the publishers is not enough, because the messages that already wait are still to be
 //! copied. The journal does not free them while another backlog holds them, and documents can be
-//! larger than their messages. While space is scarce, a backlog that would take more than its share
-//! therefore stays in the journal.
+//! larger than their messages.
+//!
+//! Invariant: a batch leaves the reserved headroom, or else as much as its whole backlog takes.
+//! Without that space, a writer that is behind continues only while its file hardly grows.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_documents::Error;
-use menzil_node::resources::monitor::watermarks::scarce_disk_headroom;
+use menzil_node::resources::monitor::watermarks::{DiskHeadroom, disk_headroom};
 
 use super::Target;
+use crate::batch::Batch;
 
-/// A backlog is stored if it fits into this fraction of the space that is left before the alarm.
-const BACKLOG_DIVISOR: u64 = 2;
-
-/// Otherwise, a collection with retention is written until it has grown by this fraction.
-const RETENTION_DIVISOR: u64 = 16;
-
-/// A writer may always use this much, so that a collection that keeps up never waits.
-const SHARE_BYTES_MIN: u64 = 512 << 10;
+/// The growth that needs no headroom, so that a collection that keeps up does not wait.
+const GROWTH_BYTES_MAX: i64 = 512 << 10;
 
 const WAITING_MESSAGE: &str = "its backlog does not fit on the disk: add disk space, reduce the \
                                other backlogs, or lower the rule's retention";
@@ -25,44 +24,91 @@ const WAITING_MESSAGE: &str = "its backlog does not fit on the disk: add disk sp
 /// A writer's use of scarce disk space since it last caught up with its backlog.
 #[derive(Default)]
 pub(super) struct SpaceShare {
-    /// What the writer has added to the file, less what retention has deleted. It is `None` while
-    /// space is not scarce.
+    /// What the writer has added to the file without headroom, less what retention has deleted.
     growth_bytes: Option<i64>,
-    /// The estimated size of a backlog that did not fit.
-    waiting_bytes: Option<u64>,
+    /// The batch that did not fit.
+    waiting: Option<Demand>,
+}
+
+/// What decides whether a batch fits.
+#[derive(Clone, Copy)]
+struct Demand {
+    bytes: u64,
+    documents: u64,
+    last_received_at: u64,
+    /// The headroom that must be left after the batch.
+    left_bytes: u64,
+}
+
+/// Counts a batch among those that the writers of all virtual hosts are storing.
+pub(super) struct Claim<'a> {
+    total_bytes: &'a AtomicU64,
+    bytes: u64,
 }
 
 impl SpaceShare {
-    /// Returns whether the next batch of a backlog may be stored now.
-    pub(super) fn admit(&mut self, target: &Target<'_>, backlog_bytes: u64) -> bool {
-        let Some(headroom_bytes) = scarce_headroom(target) else {
+    /// Returns a claim if the batch may be stored now. Hold it until then.
+    pub(super) fn admit<'a>(
+        &mut self,
+        target: &Target<'a>,
+        batch: &Batch,
+    ) -> Result<Option<Claim<'a>>, Error> {
+        let bytes = batch.row_bytes();
+        let total_bytes = &target.ingest.claimed_disk_bytes;
+        let other_bytes = total_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let claim = Claim { total_bytes, bytes };
+        let scarce = headroom(target)
+            .filter(|headroom| headroom.bytes < other_bytes + bytes + headroom.reserved_bytes);
+        let Some(headroom) = scarce else {
             *self = Self::default();
-            return true;
+            return Ok(Some(claim));
         };
-        let share = |divisor: u64| {
-            (headroom_bytes / divisor)
-                .max(SHARE_BYTES_MIN)
-                .cast_signed()
+        let demand = Demand {
+            bytes,
+            documents: batch.rows.len() as u64,
+            last_received_at: batch.rows.last().map_or(0, |row| row.received_at),
+            left_bytes: batch.projected_bytes(
+                target.shard,
+                target.backlog.id,
+                headroom.reserved_bytes,
+            ),
         };
-        let growth_bytes = *self.growth_bytes.get_or_insert(0);
-        let fits = growth_bytes.saturating_add_unsigned(backlog_bytes) <= share(BACKLOG_DIVISOR);
-        // Only storing a batch shows how much retention deletes in return.
-        let reuses_space =
-            target.rules.deletes_documents() && growth_bytes <= share(RETENTION_DIVISOR);
-        let is_admitted = fits || reuses_space;
-        self.waiting_bytes = (!is_admitted).then_some(backlog_bytes);
-        is_admitted
+        let fits = self.decide(target, demand, headroom.bytes.saturating_sub(other_bytes))?;
+        Ok(fits.then_some(claim))
     }
 
-    /// Whether the backlog still does not fit, so that there is no need to read it again.
-    pub(super) fn is_still_waiting(&mut self, target: &Target<'_>) -> bool {
-        self.waiting_bytes
-            .is_some_and(|bytes| !self.admit(target, bytes))
+    /// Whether a batch still does not fit, so that there is no need to read it again.
+    pub(super) fn is_still_waiting(&mut self, target: &Target<'_>) -> Result<bool, Error> {
+        if let Some(demand) = self.waiting.take()
+            && let Some(headroom) = headroom(target)
+        {
+            return Ok(!self.decide(target, demand, headroom.bytes)?);
+        }
+        Ok(false)
+    }
+
+    fn decide(
+        &mut self,
+        target: &Target<'_>,
+        demand: Demand,
+        headroom_bytes: u64,
+    ) -> Result<bool, Error> {
+        if demand.bytes + demand.left_bytes <= headroom_bytes {
+            *self = Self::default();
+            return Ok(true);
+        }
+        let growth_bytes = *self.growth_bytes.get_or_insert(0);
+        let bytes = demand.bytes.cast_signed();
+        // A batch can be larger than the documents that it replaces.
+        let fits = growth_bytes + bytes <= GROWTH_BYTES_MAX
+            || (growth_bytes <= GROWTH_BYTES_MAX + bytes && demand.exceeds_retention(target)?);
+        self.waiting = (!fits).then_some(demand);
+        Ok(fits)
     }
 
     /// Fails if the backlog waits for space.
     pub(super) fn check(&self) -> Result<(), Error> {
-        match self.waiting_bytes {
+        match self.waiting {
             Some(_) => Err(Error::Unavailable(WAITING_MESSAGE.to_owned())),
             None => Ok(()),
         }
@@ -78,10 +124,42 @@ impl SpaceShare {
     }
 }
 
+impl Demand {
+    /// Whether storing the batch makes retention delete documents.
+    fn exceeds_retention(self, target: &Target<'_>) -> Result<bool, Error> {
+        if !target.rules.deletes_documents() {
+            return Ok(false);
+        }
+        let retention = target.rules.retention(target.now_ms());
+        let is_expired = retention
+            .received_at_min
+            .is_some_and(|min| self.last_received_at < min);
+        let collections = target.sink.collections()?;
+        let is_full = collections
+            .iter()
+            .filter(|stored| stored.name == target.backlog.collection)
+            .any(|stored| {
+                retention
+                    .documents_max
+                    .is_some_and(|max| stored.count + self.documents > max)
+                    || retention
+                        .bytes_max
+                        .is_some_and(|max| stored.bytes + self.bytes > max)
+            });
+        Ok(is_expired || is_full)
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// The disk of PostgreSQL is not known, and counts as unlimited.
-fn scarce_headroom(target: &Target<'_>) -> Option<u64> {
+fn headroom(target: &Target<'_>) -> Option<DiskHeadroom> {
     if target.ingest.store.is_sqlite() {
-        scarce_disk_headroom(&target.ingest.node, target.shard)
+        disk_headroom(&target.ingest.node, target.shard)
     } else {
         None
     }

@@ -158,12 +158,15 @@ def test_a_backlog_that_would_fill_the_disk_as_documents_stays_in_the_journal(no
         lock.execute("BEGIN IMMEDIATE")
         for _ in range(400):
             settled_publish(publisher, 1, "amq.topic", "large", body, PERSISTENT)
+        # This backlog fits, although its first messages suggest otherwise.
+        for text in [body] * 40 + [b"{}"] * 400:
+            settled_publish(publisher, 1, "amq.topic", "small", text, PERSISTENT)
         leave_headroom(node, 2048, 30)
 
     until(lambda: "does not fit on the disk" in str(findings(node, "collection_backlog")), "the finding")
+    until(lambda: counts()["small"] == 440, "the other collection's documents")
     assert node.watermarks()["alarms"] == []
-    settled_publish(publisher, 1, "amq.topic", "small", b"{}", PERSISTENT)
-    until(lambda: counts()["small"] == 1, "the other collection's document")
+    assert counts()["large"] <= 24, "only a batch that began before the limit was raised"
     leave_headroom(node, 2048, 1000)
     until(lambda: counts()["large"] == 400, "the waiting documents")
 

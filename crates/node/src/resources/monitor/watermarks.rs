@@ -137,9 +137,15 @@ fn disk_margins(node: &Node, limit: u64) -> Margins {
     Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes)
 }
 
-/// Returns the space that is left before the disk alarm of the shard's fullest replica, if that is
-/// at most half of the space at which blocking begins.
-pub fn scarce_disk_headroom(node: &Node, shard: &ShardDriver) -> Option<u64> {
+/// The space that is left before a disk alarm.
+pub struct DiskHeadroom {
+    pub bytes: u64,
+    /// What a large backlog must leave to other traffic: half of the space at which blocking begins.
+    pub reserved_bytes: u64,
+}
+
+/// Returns the headroom of the shard's fullest replica, if that is near its limit.
+pub fn disk_headroom(node: &Node, shard: &ShardDriver) -> Option<DiskHeadroom> {
     let replica_stage = super::replica_disks::stage(node, shard);
     let limit = node.alarms.usage().disk_free_limit;
     if limit == 0 || node.alarms.pressure.lock().disk.min(replica_stage) == Stage::Normal {
@@ -150,7 +156,10 @@ pub fn scarce_disk_headroom(node: &Node, shard: &ShardDriver) -> Option<u64> {
     if let Stage::Blocking { headroom_bytes } = replica_stage {
         bytes = bytes.min(headroom_bytes);
     }
-    (bytes <= disk_margins(node, limit).blocking / 2).then_some(bytes)
+    Some(DiskHeadroom {
+        bytes,
+        reserved_bytes: disk_margins(node, limit).blocking / 2,
+    })
 }
 
 fn update_throttling(node: &Node, reading: &Reading) {
