@@ -70,6 +70,14 @@ impl Reading {
         self.time.min(arrival_ms + CLOCK_AHEAD_MS_MAX)
     }
 
+    /// Whether this reading is sorted after `other` only because its time is in the future: it had
+    /// arrived before `other` was measured.
+    pub(super) fn is_misplaced_after(self, other: Self) -> bool {
+        self.time > self.capped_time()
+            && other.time == other.capped_time()
+            && self.id / 1000 < other.time.min(other.id / 1000)
+    }
+
     /// Whether this reading can only have its place because the server's clock was ahead of `now`.
     pub(super) fn is_ahead_of(self, now: i64) -> bool {
         self.capped_time() > now + CLOCK_AHEAD_MS_MAX

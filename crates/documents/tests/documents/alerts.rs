@@ -710,3 +710,84 @@ fn readings_that_keep_arriving_out_of_range_fire_with_any_clock(store: &Store) {
         }
     }
 }
+
+/// The backlog is sent in any order, after retries, a pause or a step that suggest a wrong clock.
+#[test]
+fn an_excursion_in_a_backlog_is_reported_whatever_precedes_it() {
+    let seed = std::env::var("ALERTS_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("ALERTS_SEED={seed}");
+    let mut dice = fastrand::Rng::with_seed(seed);
+    let directory = TempDir::new().unwrap();
+    let store = Store::sqlite(directory.path());
+    let mut collection = Collection::new(&store, Condition::Above(8.0), 300);
+    let mut now = NOW;
+    for device in 0..60 {
+        let from = dice.choice([0, 1, 5, 12]).unwrap();
+        let value = |minute| {
+            if (from..from + 8).contains(&minute) {
+                12
+            } else {
+                4
+            }
+        };
+        let start = now - 30 * MINUTE;
+        let mut backlog: Vec<_> = (0..20)
+            .map(|minute| (device, start + minute * MINUTE, value(minute)))
+            .collect();
+        match dice.u8(0..3) {
+            0 => backlog.reverse(),
+            1 => dice.shuffle(&mut backlog),
+            _ => {}
+        }
+        let prelude = match dice.u8(0..3) {
+            0 => vec![*backlog.first().unwrap(); 4],
+            1 => (0..4)
+                .map(|number| {
+                    (
+                        device,
+                        now - 5 * MINUTE + number,
+                        12 - 8 * i32::from(number > 0),
+                    )
+                })
+                .collect(),
+            _ => backlog.drain(..2).collect(),
+        };
+        collection.append(now, &[(device, now, 4)]);
+        let pause = dice.choice([6000, 40_000, 10 * MINUTE]).unwrap();
+        for reading in &prelude {
+            now += pause;
+            collection.append(now, &[*reading]);
+        }
+        let size = dice.choice([1, 3, 20]).unwrap();
+        let interval = dice.choice([10, 2000]).unwrap();
+        for upload in backlog.chunks(size) {
+            now += interval;
+            collection.append(now, upload);
+        }
+        now += MINUTE;
+        collection.append(now, &[(device, now, 4)]);
+        let mut own = collection.outlines();
+        own.retain(|one| one.0 == format!("t/{device}"));
+        assert!(
+            !own.is_empty() && own.iter().all(|one| one.2.is_some()),
+            "{own:?} after {prelude:?} {backlog:?} {pause} {size} {interval}"
+        );
+    }
+}
+
+test_on_both_sinks!(neither_a_time_in_the_future_nor_a_retry_ends_an_excursion);
+fn neither_a_time_in_the_future_nor_a_retry_ends_an_excursion(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    collection.append(NOW, &[(1, NOW + 660 * MINUTE, 4)]);
+    for minutes in [[1, 4], [6, 8]] {
+        let readings = minutes.map(|minute| (1, NOW + minute * MINUTE, 12));
+        collection.append(readings[1].1, &readings);
+    }
+    for retry in 0..3 {
+        collection.append(NOW + 9 * MINUTE + retry * 6000, &[(1, START, 4)]);
+    }
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), NOW + MINUTE, None, Some(12.0))]
+    );
+}

@@ -21,7 +21,7 @@ const EXAMINED_MAX: usize = 1000;
 /// Filters for routing keys, by the name of an exchange.
 type Routes = BTreeMap<String, BTreeSet<String>>;
 
-/// The scope of each rule that has alerts and shares its collection, by the rule's name.
+/// The scope of each rule that has alerts, by the rule's name.
 pub(crate) type AlertScopes = BTreeMap<String, AlertScope>;
 
 /// What selects a rule's messages and series. The fields are those of a [`Definition`].
@@ -33,28 +33,32 @@ pub(crate) struct AlertScope {
     /// The filters of the MQTT rules among the readers of an exchange rule.
     #[serde(default)]
     mqtt_filters: Vec<String>,
+    #[serde(default)]
+    ignores_key: bool,
 }
 
 impl Rules {
     /// Returns the scopes under the present exchanges and bindings.
     pub(crate) fn alert_scopes(&self, shard: &ShardDriver) -> AlertScopes {
         let mut scopes = AlertScopes::new();
-        if self.rules.len() == 1 {
-            return scopes;
-        }
         for rule in self
             .rules
             .iter()
             .filter(|rule| rule.config.alerts.is_some())
         {
-            let has_filter = rule.config.topic.is_some()
+            let has_key = rule.config.topic.is_some()
                 || shard.inspect(|shard| {
                     shard
                         .topology()
                         .exchange(rule.exchange_name())
                         .is_some_and(compares_keys)
                 });
-            let scope = self.scope(rule, has_filter, self.other_exchanges(rule, shard));
+            // All messages of a collection belong to its only rule, whatever their routing keys are.
+            let has_filter = has_key && (rule.config.topic.is_some() || self.rules.len() > 1);
+            let scope = AlertScope {
+                ignores_key: !has_key,
+                ..self.scope(rule, has_filter, self.other_exchanges(rule, shard))
+            };
             scopes.insert(rule.config.name().to_owned(), scope);
         }
         scopes
@@ -130,9 +134,12 @@ impl Rules {
                     && rule.exchange() == own.exchange()
                     && may_overlap(&rule.message_filter(), &own.message_filter())
             })
-            .chain([own])
             .map(|rule| rule.reader(field));
-        mqtt_readers.chain(readers).collect()
+        let own = Reader {
+            ignores_key: scope.ignores_key,
+            ..own.reader(field)
+        };
+        mqtt_readers.chain(readers).chain([own]).collect()
     }
 
     /// Returns the filters of the MQTT rules that take precedence over a rule for `amq.topic`.
@@ -152,6 +159,7 @@ impl Rules {
             message_filter: has_filter.then(|| rule.message_filter()),
             other_exchanges,
             mqtt_filters: self.mqtt_filters(rule),
+            ignores_key: false,
         }
     }
 
@@ -192,6 +200,7 @@ impl Rule {
         Reader {
             filter: self.message_filter(),
             exchange: self.exchange(),
+            ignores_key: false,
             naming: self.naming(),
             field_options: field
                 .and_then(|field| self.field_options(field))
@@ -240,6 +249,7 @@ pub(crate) fn scopes_of<'a>(definitions: impl Iterator<Item = &'a Definition>) -
                 filter: alert.filter,
                 message_filter: alert.message_filter,
                 other_exchanges: alert.other_exchanges,
+                ignores_key: alert.readers.last().is_some_and(|own| own.ignores_key),
                 mqtt_filters: alert
                     .readers
                     .into_iter()

@@ -240,6 +240,36 @@ def test_a_rebuild_without_an_option_keeps_the_series_of_its_documents(node, sin
         assert series() == before and all(before)
 
 
+@pytest.mark.parametrize(("before", "name"), [(BY_ID, "cold/g/7"), (BY_KEY, "cold.g")])
+def test_a_dead_device_stays_silent_under_a_rule_with_another_name(node, before, name):
+    rule = RULE | {"topic": "cold/+", "alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule | before)
+    report_until_silent(own, "cold/g", name, id=7)
+    own.api().delete("ingest-rules/%2F/readings")
+    own.api().put("ingest-rules/%2F/other", rule | {"collection": "readings"})
+    report_until_silent(own, "cold/h", "cold/h")
+    until(lambda: firing_topics(own.api(), "dead") == sorted(["cold/h", name]))
+
+
+def test_a_narrower_filter_withdraws_the_silence_of_a_deeper_topic(node):
+    rule = RULE | {"topic": "cold/#", "alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule)
+    report_until_silent(own, "cold/g/7", "cold/g/7")
+    own.api().put("ingest-rules/%2F/readings", rule | {"topic": "cold/+"})
+    report_until_silent(own, "cold/h", "cold/h")
+    until(lambda: firing_topics(own.api(), "dead") == ["cold/h"])
+
+
+def test_a_binding_key_that_the_exchange_ignores_withdraws_no_silence(node):
+    rule = RULE | {"topic": None, "exchange": "amq.fanout", "alerts": [DEAD | {"silent_seconds": 1}]}
+    own = start(node, **rule)
+    own.api().post("bindings/%2F/e/amq.topic/e/amq.fanout", {"routing_key": "#"})
+    report_until_silent(own, "van/a", "van.a")
+    own.api().put("ingest-rules/%2F/readings", rule | {"binding_key": "cold.*"})
+    report_until_silent(own, "cold/h", "cold.h")
+    assert firing_topics(own.api(), "dead") == ["cold.h", "van.a"]
+
+
 def test_a_new_binding_key_withdraws_only_the_devices_that_it_excludes(node):
     rule = {"topic": None, "exchange": "amq.topic", "alerts": [WARM, DEAD | {"silent_seconds": 1}]}
     own = start(node, **rule, binding_key="cold.*")

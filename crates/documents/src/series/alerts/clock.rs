@@ -1,8 +1,8 @@
 //! Decides when a series is evaluated in the order of arrival, because its times cannot be trusted.
 //!
 //! Late readings can then end an excursion, so it takes evidence that they are current: their times
-//! advance no faster than a clock. It ends with a reading that is later than all others. The state
-//! is stored as a run that is no excursion.
+//! advance no faster than a clock. It ends with a reading that is later than all others, or that is
+//! late even by the wrong clock. The state is stored as a run that is no excursion.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,9 @@ const STEADY_MS_MIN: i64 = 300_000;
 /// No backlog takes longer. Without this limit, a device with random times could never end an alert.
 const BACKLOG_MS_MAX: i64 = 6 * 3_600_000;
 /// Readings that arrive within this time are one upload.
-const UPLOAD_MS: i64 = 1000;
+pub(super) const UPLOAD_MS: i64 = 1000;
+/// Times that go back by more than this are a backlog, or another step of the clock.
+const JITTER_MS_MAX: i64 = 60_000;
 
 /// The bounds of the wait for readings that are too slow for a backlog.
 const SLOW_WAIT_MS_MIN: i64 = 2000;
@@ -28,6 +30,8 @@ pub(super) struct Clock {
     pub(super) latest: Option<Reading>,
     /// Whether readings are evaluated by arrival.
     pub(super) is_wrong: bool,
+    /// The highest time since the clock has been wrong.
+    wrong_time_max: Option<i64>,
     pub(super) backlog: Option<Backlog>,
 }
 
@@ -54,6 +58,29 @@ struct Uploads {
 }
 
 impl Clock {
+    /// Takes back that the clock is wrong, if new readings are late even by that clock.
+    pub(super) fn check_order(&mut self, readings: &[Reading]) {
+        if let Some(max) = self.wrong_time_max
+            && readings
+                .iter()
+                .any(|reading| reading.time < max - JITTER_MS_MAX)
+        {
+            self.is_wrong = false;
+        }
+        if !self.is_wrong {
+            self.wrong_time_max = None;
+        }
+    }
+
+    /// Records readings that are evaluated by arrival.
+    pub(super) fn record_wrong_times(&mut self, readings: &[Reading]) {
+        self.wrong_time_max = readings
+            .iter()
+            .map(|reading| reading.time)
+            .chain(self.wrong_time_max)
+            .max();
+    }
+
     /// Whether the last reading was late.
     pub(super) fn is_irregular(&self) -> bool {
         self.is_wrong || self.backlog.is_some()
@@ -95,10 +122,14 @@ impl Backlog {
             return all.active_ms() >= BACKLOG_MS_MAX
                 || (steady.active_ms() >= STEADY_MS_MIN && steady.fits_in(steady.active_ms()));
         }
+        if all.time_max == all.time_min {
+            // A device can send the first reading of a backlog again for a while.
+            let wait = (for_seconds.cast_signed() * 1000).clamp(SLOW_WAIT_MS_MIN, STEADY_MS_MIN);
+            return all.count > 2 && all.elapsed_ms >= wait;
+        }
         // Half of `for_seconds` passes before the readings can form an excursion in the past.
         let wait = (for_seconds.cast_signed() * 500).clamp(SLOW_WAIT_MS_MIN, SLOW_WAIT_MS_MAX);
-        // A single repeat can be a redelivery.
-        all.elapsed_ms >= wait && (all.count > 2 || all.time_max > all.time_min)
+        all.elapsed_ms >= wait
     }
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
 use super::run::Run;
+use super::state::AlertState;
 use crate::document::{filter_matches, key_matches};
 
 /// The number of changes that are kept for each rule, and of rules beyond which removed ones are not.
@@ -20,6 +21,9 @@ pub struct Reader {
     pub filter: String,
     /// The exchange of a rule that has a binding key.
     pub exchange: Option<String>,
+    /// Whether that exchange may route a message whatever its key is.
+    #[serde(default)]
+    pub ignores_key: bool,
     /// The options that name the devices within a topic, if it has any.
     pub naming: Option<String>,
     /// The options on which the readings of a limit's field can depend. If one is removed, the
@@ -46,7 +50,7 @@ pub(super) enum Outcome {
 impl Reader {
     fn matches(&self, topic: &str) -> bool {
         if self.exchange.is_some() {
-            key_matches(&self.filter, topic)
+            self.ignores_key || key_matches(&self.filter, topic)
         } else {
             filter_matches(&self.filter, topic)
         }
@@ -84,26 +88,33 @@ impl NamingHistory {
                 .retain(|rule, _| definitions.iter().any(|own| own.rule == *rule));
         }
     }
+}
 
+impl AlertState {
     /// Returns what has changed for a name since its last document.
     pub(super) fn outcome(&self, definition: &Definition, topic: &str, id: i64) -> Outcome {
-        let mut changes = self.0.get(&definition.rule).into_iter().flatten();
+        let mut changes = self.namings.0.get(&definition.rule).into_iter().flatten();
         let earlier = changes
             .find(|(last_id, _)| last_id.cast_signed() >= id)
             .map_or(&[][..], |(_, readers)| readers);
-        let readers = &definition.readers;
-        let outcome = compare(topic, earlier, readers);
-        if outcome == Outcome::Unselected && may_be_device(topic, readers) {
-            // A rebuild gives the present names to earlier documents.
-            return Outcome::Changed;
+        let outcome = compare(topic, earlier, &definition.readers);
+        if outcome != Outcome::Unselected && definition.selects_topic(topic) {
+            return outcome;
         }
-        // The definition's filter is made for the present names.
-        let is_old_name = outcome != Outcome::Unchanged
-            && earlier
+        if id > self.defined_id.cast_signed() {
+            return Outcome::Unselected;
+        }
+        // Any earlier rule or rebuild may have made the name, so only its own text can exclude it.
+        let matches = |prefix: &str| {
+            definition
+                .readers
                 .last()
-                .is_some_and(|own| prefixes(topic).any(|prefix| own.matches(prefix)));
-        if is_old_name || definition.selects_topic(topic) {
-            outcome
+                .is_some_and(|own| own.matches(prefix))
+        };
+        if outcome != Outcome::Respelled && prefixes(topic).any(matches) {
+            Outcome::Changed
+        } else if prefixes(topic).any(|prefix| matches(prefix) || matches(&topic_name(prefix))) {
+            Outcome::Respelled
         } else {
             Outcome::Unselected
         }
@@ -124,8 +135,8 @@ fn compare(topic: &str, old: &[Reader], new: &[Reader]) -> Outcome {
     let (Some(old_own), Some(new_own)) = (old.last(), new.last()) else {
         return Outcome::Unchanged;
     };
-    // Some types of exchange ignore the binding key.
-    let ignores_key = !prefixes(topic).any(|prefix| old_own.matches(prefix));
+    // A message can reach a rule by a key that its document does not have, such as one in `CC`.
+    let has_other_key = !prefixes(topic).any(|prefix| old_own.matches(prefix));
     let mut outcome = Outcome::Unselected;
     for prefix in prefixes(topic).skip(1).chain([topic]) {
         let before = old
@@ -136,7 +147,7 @@ fn compare(topic: &str, old: &[Reader], new: &[Reader]) -> Outcome {
             .iter()
             .find(|own| own.exchange == new_own.exchange && own.matches(prefix))
             .unwrap_or(new_own);
-        let is_selected = ignores_key
+        let is_selected = has_other_key
             || new_own.matches(prefix)
             || (old_own.exchange.is_some() && new_own.matches(&topic_name(prefix)));
         let mqtt_before = mqtt_reader(old, prefix);
@@ -161,15 +172,6 @@ fn compare(topic: &str, old: &[Reader], new: &[Reader]) -> Outcome {
         outcome = Outcome::Unchanged;
     }
     outcome
-}
-
-/// Whether a name can be that of a device within a selected topic.
-fn may_be_device(topic: &str, readers: &[Reader]) -> bool {
-    let Some(own) = readers.last() else {
-        return false;
-    };
-    readers.iter().any(|reader| reader.naming.is_some())
-        && prefixes(topic).skip(1).any(|prefix| own.matches(prefix))
 }
 
 /// Returns the MQTT rule that reads an exchange rule's messages if they are published with MQTT.

@@ -150,10 +150,11 @@ impl Run {
         let is_corrected = span.first != self.span.first
             || span.peak != self.span.peak
             || span.end != self.span.end;
+        let is_reopened = self.span.end.is_some() && span.end.is_none();
         self.span = span;
         self.is_excursion = is_excursion;
 
-        if is_excursion && !was_excursion {
+        if is_excursion && (!was_excursion || is_reopened) {
             self.raise(alerts);
         }
         let needs_end = if is_excursion {
@@ -226,6 +227,7 @@ impl Span {
                     let last = span.last;
                     span.extend(reading, condition, || !omits_successor(last));
                 }
+                (Some(span), false) if reading.is_misplaced_after(span.last) => {}
                 (Some(span), false) => span.end = Some(reading),
                 (None, true) => spans.push(Self::new(reading)),
                 (None, false) => {}

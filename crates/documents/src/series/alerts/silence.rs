@@ -133,7 +133,7 @@ fn withdraw_renamed(
             .iter()
             .filter(|run| is_silence(run))
             .map(|run| (run.topic.as_str(), run.span.first.id));
-        let topics = renamed_topics(tables, &alerts.namings, &definition, recent, devices)?;
+        let topics = renamed_topics(tables, alerts, &definition, recent, devices)?;
         let mut renamed = Vec::new();
         for run in runs
             .iter_mut()
@@ -144,6 +144,23 @@ fn withdraw_renamed(
             run.withdraw(now, alerts);
         }
         runs.extend(renamed);
+
+        // Only its document shows whether an old name is a device or a topic that is not selected.
+        let mut doubtful: Vec<_> = runs
+            .iter_mut()
+            .filter(|run| {
+                is_silence(run)
+                    && !definition.selects_topic(&run.topic)
+                    && alerts.outcome(&definition, &run.topic, run.span.first.id)
+                        == Outcome::Changed
+            })
+            .collect();
+        let ids: Vec<_> = doubtful.iter().map(|run| run.span.first.id).collect();
+        let foreign = documents_of_other_rules(tables, &definition, &ids)?;
+        doubtful.retain(|run| foreign.contains(&run.span.first.id));
+        for run in doubtful {
+            run.withdraw(now, alerts);
+        }
     }
     Ok(())
 }
@@ -187,7 +204,7 @@ fn start_silences(
         let last_ids = devices
             .iter()
             .filter_map(|(topic, arrivals)| Some((topic.as_str(), arrivals.iter().max()?.id)));
-        let renamed = renamed_topics(tables, &alerts.namings, &definition, recent, last_ids)?;
+        let renamed = renamed_topics(tables, alerts, &definition, recent, last_ids)?;
         for (topic, arrivals) in devices {
             let mut last = arrivals.iter().copied().max().unwrap_or_default();
             let is_full = (started.len() + silent.len()) as u64 >= rows_max;
@@ -218,8 +235,11 @@ fn start_silences(
             ));
         }
 
+        let is_exact =
+            definition.other_exchanges.is_empty() && definition.filter == definition.message_filter;
         let ids: Vec<_> = silent
             .iter()
+            .filter(|(run, _)| !is_exact || !definition.selects_topic(&run.topic))
             .flat_map(|(_, arrivals)| arrivals)
             .map(|arrival| arrival.id)
             .collect();
@@ -243,7 +263,7 @@ fn outcome(
     arrivals: &[Arrival],
 ) -> Outcome {
     let last_id = arrivals.iter().max().map_or(0, |last| last.id);
-    alerts.namings.outcome(definition, topic, last_id)
+    alerts.outcome(definition, topic, last_id)
 }
 
 /// Returns those of the ids whose documents exist and do not belong to the definition's rule.
@@ -253,9 +273,6 @@ fn documents_of_other_rules(
     ids: &[i64],
 ) -> Result<HashSet<i64>, Error> {
     let mut foreign = HashSet::new();
-    if definition.other_exchanges.is_empty() && definition.filter == definition.message_filter {
-        return Ok(foreign);
-    }
     for ids in ids.chunks(DOCUMENTS_PER_SELECT) {
         let select = format!(
             "SELECT id, coalesce(doc ->> '_exchange', '{}'), topic FROM {} WHERE id IN ({})",

@@ -167,7 +167,7 @@ impl AlertState {
     pub(super) fn applies(&self, run: &Run) -> bool {
         self.definition(run.definition).is_some_and(|own| {
             if own.condition.silence_ms().is_some() {
-                self.namings.outcome(own, &run.topic, run.span.first.id) != Outcome::Unselected
+                self.outcome(own, &run.topic, run.span.first.id) != Outcome::Unselected
             } else {
                 own.selects_topic(&run.topic)
             }

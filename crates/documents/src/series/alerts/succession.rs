@@ -6,8 +6,9 @@
 use std::collections::{HashMap, HashSet};
 
 use super::definition::Definition;
-use super::renaming::{NamingHistory, Outcome, prefixes, routing_key, topic_name};
+use super::renaming::{Outcome, prefixes, routing_key, topic_name};
 use super::silence::{DOCUMENTS_PER_SELECT, last_arrivals};
+use super::state::AlertState;
 use super::table::sql_list;
 use super::uncounted::RecentArrivals;
 use crate::Error;
@@ -27,7 +28,7 @@ struct OldName<'a> {
 /// Returns the renamed ones among the devices, each of which is a name with its last document.
 pub(super) fn renamed_topics<'a>(
     tables: &mut Tables<'_>,
-    namings: &NamingHistory,
+    alerts: &AlertState,
     definition: &Definition,
     recent: Option<&RecentArrivals>,
     devices: impl Iterator<Item = (&'a str, i64)>,
@@ -44,7 +45,7 @@ pub(super) fn renamed_topics<'a>(
         let name = OldName {
             last_id,
             rules: history.rules_of(last_id).unwrap_or_default(),
-            is_respelled: namings.outcome(definition, topic, id) == Outcome::Respelled,
+            is_respelled: alerts.outcome(definition, topic, id) == Outcome::Respelled,
         };
         if name.may_differ(&history) || history.replaced_rules_of(last_id).next().is_some() {
             names.insert(topic, name);

@@ -1,7 +1,7 @@
 //! Evaluates the readings of a series whose clock is wrong, in the order of their arrival.
 
 use super::Check;
-use crate::series::alerts::clock::{Backlog, Clock};
+use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS};
 use crate::series::alerts::run::{Run, Span};
 use crate::series::alerts::state::AlertState;
 use crate::series::alerts::table::NO_END;
@@ -33,6 +33,11 @@ impl Check<'_> {
             }
             readings.retain(|reading| reading.id >= self.clock.first_id);
             self.clock.first_id = self.clock.first_id.max(newest.id + 1);
+            self.clock.record_wrong_times(&readings);
+            // Within one upload, even a wrong clock gives the order.
+            for upload in readings.chunk_by_mut(|a, b| (b.id - a.id) / 1000 < UPLOAD_MS) {
+                upload.sort_by_key(|reading| reading.time);
+            }
             runs = self.follow(&readings, alerts);
         }
         if was_irregular || self.clock.is_irregular() {
@@ -111,6 +116,7 @@ impl Check<'_> {
             clock.is_wrong = false;
             clock.backlog = None;
         }
+        clock.check_order(readings);
         clock.is_wrong |= newest.follows_clock_step(latest, self.series.arrival);
         if clock.is_wrong {
             return;
@@ -154,9 +160,6 @@ impl Check<'_> {
                 continue;
             }
             run.update(span, span.lasts(self.definition.for_seconds), alerts);
-            if run.is_firing() && run.resolved > 0 {
-                run.raise(alerts);
-            }
         }
     }
 
@@ -174,6 +177,10 @@ impl Check<'_> {
             };
             let mut span = run.span;
             let time_by_arrival = span.times().0 + (reading.id - span.first.id) / 1000;
+            if is_out_of_range && span.first.id > self.clock.latest.map_or(0, |latest| latest.id) {
+                // Both times are from the wrong clock, and may belong to a backlog in reverse order.
+                span.first.time = span.first.time.min(reading.time);
+            }
             let reading = Reading {
                 time: reading.time.max(span.last.time).max(time_by_arrival),
                 ..reading
