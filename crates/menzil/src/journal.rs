@@ -89,8 +89,12 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
 /// Reads the whole journal. Returns its report, and the replayed state, which tells which records
 /// the queues still need.
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, RecoveredState), Failure> {
-    let verified = RecoveredState::read(|state| menzil_journal::verify_with(disk, state));
-    let (mut report, state) = verified.map_err(|error| open_failure(dir, &error))?;
+    verify_disk(disk).map_err(|error| open_failure(dir, &error))
+}
+
+fn verify_disk(disk: &OsDisk) -> Result<(Report, RecoveredState), OpenError> {
+    let (mut report, state) =
+        RecoveredState::read(|state| menzil_journal::verify_with(disk, state))?;
     state.reclassify_damaged_records(&mut report.quarantined);
     Ok((report, state))
 }
@@ -119,10 +123,12 @@ fn repair(
     // that cannot be verified may still be repaired.
     let mut lost = LostRecordDescriptions::new();
     let mut refusals = Vec::new();
-    let verified = verify(dir, disk);
+    let verified = verify_disk(disk);
     let is_member = menzil_server::refounding::is_member(dir);
-    if is_member && let Err(failure) = verified {
-        return Err(failure);
+    if let Err(error) = &verified
+        && (is_member || matches!(error, OpenError::Locked))
+    {
+        return Err(open_failure(dir, error));
     }
     if let Ok((before, state)) = verified {
         let missing = state.missing_records(&before);
@@ -144,14 +150,6 @@ fn repair(
     // A repair changes the journal's history, so the directory must start a new continuous backup.
     menzil_backup::reset_identity(dir)
         .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
-    // It can also lose the records of alerts. A full disk must not prevent the repair.
-    if RestoreNotice::read(dir).is_none()
-        && let Err(error) = RestoreNotice::default().write(dir)
-    {
-        print(&format!(
-            "warning: alert_url will not be told of this repair: {error}\n"
-        ));
-    }
     let mut summaries = Vec::new();
     // The callback salvages a virtual host that has lost its checkpoint.
     let repaired = menzil_journal::repair_with(disk, &mut |shard| {
@@ -160,6 +158,14 @@ fn repair(
         Ok(salvaged.checkpoint)
     });
     let mut report = repaired.map_err(|error| open_failure(dir, &error))?;
+    // A repair can lose the records of alerts. A full disk must not make it fail.
+    if RestoreNotice::read(dir).is_none()
+        && let Err(error) = RestoreNotice::default().write(dir)
+    {
+        print(&format!(
+            "warning: alert_url will not be told of this repair: {error}\n"
+        ));
+    }
     if !refusals.is_empty() {
         // Prefer the problems that the verification found, because only it decoded the records.
         report.refusals = refusals;
