@@ -75,7 +75,7 @@ pub(crate) struct Doctor {
     consumers: RwLock<Map<ShardId, consumers::ProgressTrackers>>,
     /// The finding about `alert_url`, while requests to it fail.
     delivery_finding: Mutex<Option<finding::Finding>>,
-    nodes_without_alert_url: Mutex<Vec<String>>,
+    nodes_with_other_alert_url: Mutex<Vec<String>>,
 }
 
 #[derive(Default)]
@@ -143,8 +143,8 @@ impl Doctor {
         *self.delivery_finding.lock() = finding;
     }
 
-    pub(crate) fn set_nodes_without_alert_url(&self, names: Vec<String>) {
-        *self.nodes_without_alert_url.lock() = names;
+    pub(crate) fn set_nodes_with_other_alert_url(&self, names: Vec<String>) {
+        *self.nodes_with_other_alert_url.lock() = names;
     }
 
     /// What a consumer is doing, from its samples and its current counters.
@@ -233,7 +233,7 @@ impl Examination<'_> {
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         trial::examine(&mut report);
-        alert_urls::examine(&self.doctor.nodes_without_alert_url.lock(), &mut report);
+        alert_urls::examine(&self.doctor.nodes_with_other_alert_url.lock(), &mut report);
         if let Some(finding) = self.doctor.delivery_finding.lock().clone() {
             report.add(report::Audience::MonitoringUsers, finding);
         }

@@ -107,17 +107,15 @@ impl HttpClient {
 
     /// Posts a JSON document, and returns the body of a successful response.
     pub async fn post_json(&self, url: &Uri, json: String) -> Result<Bytes, RequestError> {
-        body_of_success(self.send_json(url, json).await?)
+        let request = post_request(url, "application/json", json)?;
+        body_of_success(self.send(request).await?)
     }
 
-    /// Posts a JSON document, and returns the response whatever its status.
-    pub async fn send_json(
-        &self,
-        url: &Uri,
-        json: String,
-    ) -> Result<Response<Bytes>, RequestError> {
-        let request = post_request(url, "application/json", json)?;
-        self.send(request).await
+    /// Posts a JSON document, and returns the response whatever its status, without its body.
+    pub async fn send_json(&self, url: &Uri, json: String) -> Result<Response<()>, RequestError> {
+        let mut request = post_request(url, "application/json", json)?;
+        request.headers_mut().extend(self.headers.clone());
+        Ok(self.send_on_new_connection(request).await?.map(drop))
     }
 
     /// Opens a connection to the origin of a URL, on which the caller sends its own requests.
@@ -160,13 +158,20 @@ impl HttpClient {
             }
         }
 
+        self.read_body(self.send_on_new_connection(request).await?)
+            .await
+    }
+
+    async fn send_on_new_connection(
+        &self,
+        request: Request<String>,
+    ) -> Result<Response<Incoming>, RequestError> {
         // A client that keeps no idle connections opens a new one for this request alone.
         let pending = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .build(self.connector.clone())
             .request(request);
-        let response = pending.await.map_err(|error| cause_of(&error))?;
-        self.read_body(response).await
+        pending.await.map_err(|error| cause_of(&error))
     }
 
     async fn read_body(

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use menzil_cluster::NodeId;
@@ -17,32 +16,33 @@ use menzil_peers::Peer;
 use parking_lot::Mutex;
 use serde_json::Value;
 
+use super::key::digest;
 use super::webhook::{self, Failure};
 use crate::doctor::Doctor;
 
-const SETTING_SERVICE: &str = "alerts-has-url";
+const SETTING_SERVICE: &str = "alerts-url-digest";
 const POST_SERVICE: &str = "alerts-post";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Route {
-    /// Whether each other member has `alert_url`.
-    answers: Arc<Mutex<BTreeMap<NodeId, bool>>>,
-    /// The number of relayed requests that have failed. Each failure selects the next member.
-    relay_failures: AtomicUsize,
+    answers: Arc<Mutex<BTreeMap<NodeId, Setting>>>,
 }
+
+/// The digest of a node's `alert_url`, if it has one.
+type Setting = Option<String>;
 
 impl Route {
     /// Whether this node or another member has `alert_url`.
     pub(crate) fn has_receiver(&self, node: &Node) -> bool {
-        has_url(node) || !self.members_with(node, Some(true)).is_empty()
+        has_url(node) || self.relays(node).next().is_some()
     }
 
     /// Whether alerts must be kept for a receiver.
     pub(super) fn may_have_receiver(&self, node: &Node) -> bool {
         // In the other order, an answer that arrives between the two checks would be missed.
-        !self.members_with(node, None).is_empty() || self.has_receiver(node)
+        !self.unknown_members(node).is_empty() || self.has_receiver(node)
     }
 
     /// Returns false if the server stops, or can never have a receiver.
@@ -57,35 +57,50 @@ impl Route {
 
     /// Posts a body. Succeeds if the receiver answers with a 2xx status.
     pub(crate) async fn post(&self, node: &Arc<Node>, body: &Value) -> Result<(), Failure> {
-        match &node.cluster {
-            Some(cluster) if !has_url(node) => self.relay(node, cluster, body).await,
-            _ => webhook::post(node, body).await,
+        let own = setting(node);
+        let mut failure = None;
+        if own.is_some() {
+            match webhook::post(node, body).await {
+                Err(unreachable @ Failure::Unreachable(_)) => failure = Some(unreachable),
+                result => return result,
+            }
         }
+        // A receiver that has answered is not asked again through another member.
+        let mut refusing = Vec::new();
+        for (member, url) in self.relays(node) {
+            if let Some(cluster) = &node.cluster
+                && cluster.view().live_nodes.contains(&member.id)
+                && own.as_ref().is_none_or(|own| *own == url)
+                && !refusing.contains(&url)
+            {
+                match relay(cluster, &member, body).await {
+                    Ok(()) => return Ok(()),
+                    Err(refusal @ Failure::Refused { .. }) => {
+                        refusing.push(url);
+                        failure = Some(refusal);
+                    }
+                    Err(unreachable) => failure = failure.or(Some(unreachable)),
+                }
+            }
+        }
+        Err(failure.unwrap_or_else(|| {
+            Failure::Unreachable("no node that has this setting is reachable".to_owned())
+        }))
     }
 
-    async fn relay(&self, node: &Node, cluster: &Cluster, body: &Value) -> Result<(), Failure> {
-        let mut members = self.members_with(node, Some(true));
-        members.retain(|member| cluster.view().live_nodes.contains(&member.id));
-        members.sort_by_key(|member| member.id);
-        let index = self.relay_failures.load(Ordering::Relaxed) % members.len().max(1);
-        let member = members.get(index).ok_or_else(|| {
-            Failure::Unreachable("no node that has this setting is reachable".to_owned())
-        })?;
-        let unreachable = |reason: String| {
-            Failure::Unreachable(format!(
-                "cannot send through node {}: {reason}",
-                member.name
-            ))
-        };
-        let result = match cluster.peers.call(member.id, POST_SERVICE, body).await {
-            Ok(Err(Failure::Unreachable(reason))) => Err(unreachable(reason)),
-            Ok(result) => result,
-            Err(error) => Err(unreachable(error.to_string())),
-        };
-        if result.is_err() {
-            self.relay_failures.fetch_add(1, Ordering::Relaxed);
-        }
-        result
+    /// Returns the other members that have `alert_url`, with its digest.
+    fn relays(&self, node: &Node) -> impl Iterator<Item = (Peer, String)> {
+        self.members(node)
+            .into_iter()
+            .filter_map(|(member, answer)| Some((member, answer??)))
+    }
+
+    fn unknown_members(&self, node: &Node) -> Vec<NodeId> {
+        self.members(node)
+            .into_iter()
+            .filter(|(_, answer)| answer.is_none())
+            .map(|(member, _)| member.id)
+            .collect()
     }
 
     /// Learns which members have `alert_url`, until the server stops.
@@ -94,19 +109,21 @@ impl Route {
             return;
         };
         self.register_services(node, cluster);
-        let has_url = has_url(node);
+        let own = setting(node);
         loop {
-            let mut unknown = cluster.view().live_nodes.clone();
-            let members = self.members_with(node, None);
-            unknown.retain(|id| members.iter().any(|member| member.id == *id));
-            let request = cluster.query_nodes(&unknown, SETTING_SERVICE, &has_url, ANSWER_TIMEOUT);
+            let mut unknown = self.unknown_members(node);
+            unknown.retain(|id| cluster.view().live_nodes.contains(id));
+            let request = cluster.query_nodes(&unknown, SETTING_SERVICE, &own, ANSWER_TIMEOUT);
             for (id, answer) in node.until_stopped(request).await.unwrap_or_default() {
                 // A member that has restarted meanwhile has already sent a newer value.
                 self.answers.lock().entry(id).or_insert(answer);
             }
-            if has_url {
-                let members = self.members_with(node, Some(false)).into_iter();
-                doctor.set_nodes_without_alert_url(members.map(|member| member.name).collect());
+            if own.is_some() {
+                let mut members = self.members(node);
+                members.retain(|(_, answer)| answer.as_ref().is_some_and(|other| *other != own));
+                doctor.set_nodes_with_other_alert_url(
+                    members.into_iter().map(|(member, _)| member.name).collect(),
+                );
             }
             if !node.sleep(POLL_INTERVAL).await {
                 return;
@@ -115,8 +132,8 @@ impl Route {
     }
 
     fn register_services(&self, node: &Arc<Node>, cluster: &Cluster) {
-        let has_url = has_url(node);
-        if has_url {
+        let own = setting(node);
+        if own.is_some() {
             let node = Arc::clone(node);
             cluster.peers.answer(POST_SERVICE, move |_, body: Value| {
                 let node = Arc::clone(&node);
@@ -126,28 +143,46 @@ impl Route {
         let answers = Arc::clone(&self.answers);
         cluster
             .peers
-            .answer(SETTING_SERVICE, move |id, other: bool| {
+            .answer(SETTING_SERVICE, move |id, other: Setting| {
                 answers.lock().insert(id, other);
-                std::future::ready(has_url)
+                std::future::ready(own.clone())
             });
     }
 
-    /// Returns the other members that have given this answer. Earlier releases cannot be asked.
-    fn members_with(&self, node: &Node, answer: Option<bool>) -> Vec<Peer> {
-        match &node.cluster {
-            Some(cluster) if node.has_feature_level(feature_level::RELEASE_0_4) => {
-                let mut members = cluster.peers.members();
-                let answers = self.answers.lock();
-                members.retain(|member| {
-                    member.id != cluster.local_id() && answers.get(&member.id).copied() == answer
-                });
-                members
+    /// Returns the other members, with the answers so far. Earlier releases cannot be asked.
+    fn members(&self, node: &Node) -> Vec<(Peer, Option<Setting>)> {
+        let mut members = Vec::new();
+        if let Some(cluster) = &node.cluster
+            && node.has_feature_level(feature_level::RELEASE_0_4)
+        {
+            for member in cluster.peers.members() {
+                if member.id != cluster.local_id() {
+                    let answer = self.answers.lock().get(&member.id).cloned();
+                    members.push((member, answer));
+                }
             }
-            _ => Vec::new(),
         }
+        members.sort_by_key(|(member, _)| member.id);
+        members
     }
+}
+
+async fn relay(cluster: &Cluster, member: &Peer, body: &Value) -> Result<(), Failure> {
+    let reason = match cluster.peers.call(member.id, POST_SERVICE, body).await {
+        Ok(Err(Failure::Unreachable(reason))) => reason,
+        Ok(result) => return result,
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::Unreachable(format!(
+        "cannot send through node {}: {reason}",
+        member.name
+    )))
 }
 
 fn has_url(node: &Node) -> bool {
     !node.settings.alert_url.is_empty()
+}
+
+fn setting(node: &Node) -> Setting {
+    has_url(node).then(|| digest(&node.settings.alert_url))
 }

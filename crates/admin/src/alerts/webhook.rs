@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::LengthLimitError;
 use hyper::header::RETRY_AFTER;
 use hyper::{StatusCode, Uri};
 use menzil_base::config::Settings;
@@ -68,13 +67,7 @@ pub(super) async fn post(node: &Arc<Node>, body: &Value) -> Result<(), Failure> 
     let response = timeout(Duration::from_secs(TIMEOUT_SECONDS), request)
         .await
         .map_err(|_| Failure::Unreachable(format!("no response within {TIMEOUT_SECONDS} s")))?
-        .map_err(|error| {
-            if error.is::<LengthLimitError>() {
-                Failure::Unreachable("the response is larger than 1 MiB".to_owned())
-            } else {
-                Failure::Unreachable(error.to_string())
-            }
-        })?;
+        .map_err(|error| Failure::Unreachable(error.to_string()))?;
     if response.status().is_success() {
         return Ok(());
     }

@@ -250,6 +250,7 @@ def test_a_node_without_the_url_tries_each_node_that_has_one(receiver):
         first.api().put("ingest-rules/%2F/readings", RULE)
         send_reading(first.api(), "a", 12)
         assert receiver.wait(WARM)["node"] == first.name
+        until(lambda: len(receiver.alerts(f"node:{cluster[2].name}:alert_delivery")) >= 2, "both other settings")
 
 
 def test_a_recovery_is_reported_and_other_nodes_then_repeat_their_alerts(receiver):

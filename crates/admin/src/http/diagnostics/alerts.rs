@@ -98,7 +98,7 @@ impl Viewer {
                 && cluster.leader_of(vhost.as_bytes()).is_err()
             {
                 list.errors.push(format!(
-                    "The alerts of vhost {} are unknown, because it has no leader.",
+                    "The alerts of vhost {} are unknown, because this node reaches no leader of it.",
                     quoted(vhost)
                 ));
             }
