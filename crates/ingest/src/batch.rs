@@ -112,6 +112,11 @@ impl Batch {
         self.bytes as u64
     }
 
+    /// Returns how much larger the rows are than estimated, as those of a split array can be.
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.row_bytes().saturating_sub(self.entry_bytes)
+    }
+
     /// Estimates the size of this batch's rows and those of all later entries, up to `bytes_max`.
     pub(crate) fn projected_bytes(
         &self,
@@ -119,15 +124,13 @@ impl Batch {
         backlog: QueueId,
         bytes_max: u64,
     ) -> u64 {
-        // The rows of a split array are a multiple of their message.
-        let factor = (self.row_bytes() / self.entry_bytes.max(1)).max(1);
         let mut bytes = self.row_bytes();
         let mut after = self.last;
         let mut has_more = self.has_more;
         while has_more && bytes < bytes_max {
             has_more = false;
             for entry in peek_entries(shard, backlog, after, bytes_max) {
-                bytes += (entry.total_bytes() + ROW_OVERHEAD_BYTES) * factor;
+                bytes += entry.total_bytes() + ROW_OVERHEAD_BYTES;
                 after = entry.sequence();
                 has_more = entry.behind > 0;
             }

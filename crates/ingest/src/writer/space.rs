@@ -26,6 +26,8 @@ const WAITING_MESSAGE: &str = "its backlog does not fit on the disk: add disk sp
 pub(super) struct SpaceShare {
     /// What the writer has added to the file without headroom, less what retention has deleted.
     growth_bytes: Option<i64>,
+    /// How much larger than estimated its batches were. The rest of the backlog may be, too.
+    excess_bytes: u64,
     /// The batch that did not fit.
     waiting: Option<Demand>,
 }
@@ -63,17 +65,18 @@ impl SpaceShare {
             *self = Self::default();
             return Ok(Some(claim));
         };
+        let projected_bytes =
+            batch.projected_bytes(target.shard, target.backlog.id, headroom.reserved_bytes);
         let demand = Demand {
             bytes,
             documents: batch.rows.len() as u64,
             last_received_at: batch.rows.last().map_or(0, |row| row.received_at),
-            left_bytes: batch.projected_bytes(
-                target.shard,
-                target.backlog.id,
-                headroom.reserved_bytes,
-            ),
+            left_bytes: (projected_bytes + self.excess_bytes).min(headroom.reserved_bytes),
         };
         let fits = self.decide(target, demand, headroom.bytes.saturating_sub(other_bytes))?;
+        if fits {
+            self.excess_bytes += batch.excess_bytes();
+        }
         Ok(fits.then_some(claim))
     }
 
@@ -94,7 +97,7 @@ impl SpaceShare {
         headroom_bytes: u64,
     ) -> Result<bool, Error> {
         if demand.bytes + demand.left_bytes <= headroom_bytes {
-            *self = Self::default();
+            self.growth_bytes = None;
             return Ok(true);
         }
         let growth_bytes = *self.growth_bytes.get_or_insert(0);
