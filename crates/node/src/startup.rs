@@ -201,6 +201,7 @@ impl Startup {
 pub fn finish(node: &Node, rules: Option<&TopicRules>) {
     menzil_heap::trim();
     monitor::watermarks::adjust_limits(node);
+    monitor::block_abandoned(node, node.shards.all());
     review::after_reload(node, rules);
 }
 

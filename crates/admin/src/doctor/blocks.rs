@@ -100,8 +100,8 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
 fn how_to_reduce(kind: BacklogKind) -> &'static str {
     match kind {
         BacklogKind::Queue | BacklogKind::SharedSubscription => {
-            "Start more consumers, end a pause or a limit on its deliveries, or purge it, which \
-             deletes its messages."
+            "Check that its consumers acknowledge, and that no pause or limit holds back its \
+             deliveries. Start more consumers, or purge it, which deletes its messages."
         }
         BacklogKind::Stream => {
             "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."

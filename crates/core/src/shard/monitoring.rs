@@ -25,6 +25,7 @@ mod review;
 mod sample;
 mod story;
 pub(crate) mod summary;
+mod survey;
 mod trace;
 mod traffic;
 mod unroutable;

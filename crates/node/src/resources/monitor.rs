@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::log;
 
-pub(crate) use backlogs::apply_pressure;
+pub(crate) use backlogs::block_abandoned;
 pub use subscribers::make_room_for_connection;
 
 use crate::driver::Node;

@@ -117,6 +117,19 @@ def test_an_abandoned_queue_is_blocked_and_named_until_space_returns(node):
     until(lambda: node.metrics()["menzil_backlogs_blocked"] == 0, "the metric")
 
 
+def test_many_abandoned_queues_are_blocked_before_each_has_grown(node):
+    publisher = node.amqp("small", confirms=True)
+    leave_headroom(node, 2048, 1900)
+    for number in range(12):
+        publisher.call(1, "queue.declare", queue=f"q{number}", durable=True)
+        settled_publish(publisher, 1, "", f"q{number}", b"x" * 3 * MIB, PERSISTENT)
+    leave_headroom(node, 96, 16)
+    for number in range(6):
+        node.amqp().publish(1, "", f"q{number}", BODY, PERSISTENT)
+    until(lambda: node.metrics()["menzil_backlogs_blocked"] == 12, "the blocks")
+    assert settled_publish(publisher, 1, "", "small", BODY, PERSISTENT).name == "basic.ack"
+
+
 def test_an_offline_session_is_blocked_until_it_is_deleted(node):
     device = node.mqtt("device", clean=False)
     device.subscribe(("t", 1))

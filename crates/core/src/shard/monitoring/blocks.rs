@@ -105,8 +105,20 @@ impl TrackedBacklog {
             let weight = weights.blame(*resource, growth.is_drained, growth.weight(*resource));
             pressure.get(*resource).blocks_weight(weight)
         };
+        Resource::ALL
+            .into_iter()
+            .find(is_blamed)
+            .is_some_and(|resource| self.block_for(queues, id, resource))
+    }
+
+    /// Returns whether a block began.
+    pub(super) fn block_for(
+        &mut self,
+        queues: &QueueTable,
+        id: BacklogId,
+        resource: Resource,
+    ) -> bool {
         if self.block.is_none()
-            && let Some(resource) = Resource::ALL.into_iter().find(is_blamed)
             && let Some(name) = BacklogName::of(queues, id)
         {
             let mut reason = format!("low on {}: {name} is using up the space", resource.name());
@@ -117,7 +129,7 @@ impl TrackedBacklog {
                 reason: reason.into(),
                 resource,
                 cause: id,
-                bytes: growth.bytes(resource),
+                bytes: self.growth.bytes(resource),
             }));
             return true;
         }

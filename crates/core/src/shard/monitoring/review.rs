@@ -21,7 +21,7 @@ pub struct BlockedBacklog {
     pub cause: BacklogName,
     /// The resource that is short.
     pub resource: Resource,
-    /// How much of the resource `cause` used when the block began.
+    /// How much of the resource `cause` uses.
     pub bytes: u64,
 }
 
@@ -200,10 +200,12 @@ impl Shard {
             return;
         };
         review.blocked_count += 1;
+        let tracked = self.monitoring.blocks.tracked.get(&block.cause);
+        let bytes = tracked.map_or(block.bytes, |cause| cause.growth.bytes(block.resource));
         let largest = &mut review.largest;
         if largest
             .get(NAMED_MAX - 1)
-            .is_none_or(|least| block.bytes > least.bytes)
+            .is_none_or(|least| bytes > least.bytes)
             && let Some(backlog) = BacklogName::of(&self.queues.by_id, id)
             && let Some(cause) = BacklogName::of(&self.queues.by_id, block.cause)
         {
@@ -211,7 +213,7 @@ impl Shard {
                 backlog,
                 cause,
                 resource: block.resource,
-                bytes: block.bytes,
+                bytes,
             });
             largest.sort_by_key(|blocked| Reverse(blocked.bytes));
             largest.truncate(NAMED_MAX);

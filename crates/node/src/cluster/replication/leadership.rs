@@ -170,7 +170,7 @@ fn promote(
         commit_progress,
     ));
     driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
-    crate::resources::monitor::apply_pressure(node, &driver);
+    crate::resources::monitor::block_abandoned(node, [Arc::clone(&driver)]);
     if !Arc::ptr_eq(&catalog, &initial_catalog) {
         owners::set_ingest_rules(node, &driver);
     }

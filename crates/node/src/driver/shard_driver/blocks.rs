@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use menzil_core::{
     BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard, Weights,
 };
+use menzil_model::QueueId;
 use parking_lot::Mutex;
 
 use super::ShardDriver;
@@ -99,6 +100,18 @@ impl ShardDriver {
         report.blocked_count = review.blocked_count;
         report.largest = review.largest;
         slice_count
+    }
+
+    /// See [`Shard::abandoned_backlogs`].
+    pub(crate) fn abandoned_backlogs(&self) -> impl Iterator<Item = (QueueId, u64)> {
+        (0..)
+            .step_by(QUEUES_PER_SCAN)
+            .map_while(|start| self.inspect(|shard| shard.abandoned_backlogs(start)))
+            .flatten()
+    }
+
+    pub(crate) fn block_backlog(&self, queue: QueueId) {
+        self.change_blocks(|shard| shard.block_backlog(queue));
     }
 
     fn change_blocks<T>(&self, change: impl FnOnce(&mut Shard) -> T) -> T {

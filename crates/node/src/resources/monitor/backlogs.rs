@@ -2,11 +2,12 @@
 //! the blocks (ADR 0022). A shard without a quota is not locked unless a limit is near.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
-use menzil_core::{BacklogName, Pressure, Weights};
+use menzil_core::{BacklogName, Pressure, Stage, Weights};
 
 use super::replica_disks;
 use crate::driver::Node;
@@ -14,6 +15,8 @@ use crate::driver::shard_driver::{InstanceId, ShardDriver};
 
 /// A review that takes more slices than this makes the monitor skip checks in proportion.
 const SLICES_PER_CHECK: usize = 40;
+/// The least time between two searches of all queues for abandoned backlogs.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The end of blocking is logged after this time, because a backlog with a slow consumer is blocked
 /// again and again.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -23,6 +26,7 @@ const LOGGED_MAX: usize = 10;
 #[derive(Default)]
 pub(super) struct BacklogMonitor {
     checks_to_skip: usize,
+    surveyed_at: Option<Instant>,
     /// The sum of the shards' counts of ended blocks.
     unblock_count: u64,
     periods: BTreeMap<InstanceId, BlockingPeriod>,
@@ -36,13 +40,36 @@ struct BlockingPeriod {
 }
 
 /// Tells a shard the pressure on this node and on the disks of its other replicas, and returns it.
-pub(crate) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
+pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
     let mut pressure = *node.alarms.pressure.lock();
     pressure.disk = pressure.disk.min(replica_disks::stage(node, shard));
     if pressure.is_near_limit() || shard.needs_backlog_review() {
         shard.set_pressure(pressure);
     }
     pressure
+}
+
+/// Applies the pressure to shards, and blocks their larger abandoned backlogs if those together
+/// exceed the disk's headroom. Call it when shards start, because blocks are not stored.
+pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
+    let mut surveys = Vec::new();
+    let mut total_bytes = 0;
+    let mut count = 0;
+    for shard in shards {
+        if let Stage::Blocking { headroom_bytes } = apply_pressure(node, &shard).disk {
+            let backlogs: Vec<_> = shard.abandoned_backlogs().collect();
+            total_bytes += backlogs.iter().map(|(_, bytes)| bytes).sum::<u64>();
+            count += backlogs.len() as u64;
+            surveys.push((shard, headroom_bytes, backlogs));
+        }
+    }
+    for (shard, headroom_bytes, backlogs) in surveys {
+        for (queue, bytes) in backlogs {
+            if total_bytes >= headroom_bytes && bytes >= total_bytes / count / 2 {
+                shard.block_backlog(queue);
+            }
+        }
+    }
 }
 
 impl BacklogMonitor {
@@ -71,6 +98,18 @@ impl BacklogMonitor {
                 slice_count += shard.review_backlogs(&Weights::default(), &mut weights);
             }
             self.checks_to_skip = slice_count / SLICES_PER_CHECK;
+
+            let has_many_causes = reviewed
+                .iter()
+                .any(|(_, pressure)| weights.exceed(*pressure));
+            if has_many_causes
+                && self
+                    .surveyed_at
+                    .is_none_or(|time| time.elapsed() >= SURVEY_INTERVAL)
+            {
+                block_abandoned(node, node.shards.all());
+                self.surveyed_at = Some(Instant::now());
+            }
 
             let mut previous = std::mem::take(&mut self.periods);
             for (shard, pressure) in &reviewed {

@@ -1,0 +1,56 @@
+//! Finds and blocks large abandoned backlogs before they receive another message (ADR 0022).
+//!
+//! A backlog is normally blamed only once it has grown. With many backlogs, one more message for
+//! each of them can use up the remaining disk space.
+
+use menzil_model::QueueId;
+
+use super::backlog::{BacklogId, Measurement};
+use super::blocks::TrackedBacklog;
+use super::growth::IGNORED_GROWTH_BYTES;
+use super::pressure::Resource;
+use crate::shard::{QUEUES_PER_SCAN, Shard};
+
+impl Shard {
+    /// Returns the large backlogs that nothing drains, with their disk space, among the
+    /// [`QUEUES_PER_SCAN`] slots from `start`. Returns `None` past the last slot.
+    #[doc(hidden)]
+    pub fn abandoned_backlogs(&self, start: usize) -> Option<Vec<(QueueId, u64)>> {
+        let queues = &self.queues.by_id;
+        let resident = queues
+            .values_in_slots(start, QUEUES_PER_SCAN)?
+            .map(|queue| queue.definition.id);
+        let dormant = queues
+            .dormant_in_slots(start, QUEUES_PER_SCAN)
+            .map(|session| session.id);
+        let mut backlogs = Vec::new();
+        for id in resident.chain(dormant) {
+            let measurement = Measurement::of(queues, id);
+            let tracked = self.monitoring.blocks.tracked.get(&BacklogId::Queue(id));
+            let is_drained = id.is_backlog() || tracked.is_some_and(|own| own.growth.is_drained);
+            if !is_drained
+                && measurement.accumulates()
+                && measurement.disk_bytes > IGNORED_GROWTH_BYTES
+            {
+                backlogs.push((id, measurement.disk_bytes));
+            }
+        }
+        Some(backlogs)
+    }
+
+    /// Blocks a backlog for its disk space. The block ends like any other.
+    #[doc(hidden)]
+    pub fn block_backlog(&mut self, queue: QueueId) {
+        let queues = &self.queues.by_id;
+        let id = BacklogId::Queue(queue);
+        let blocks = &mut self.monitoring.blocks;
+        let tracked = blocks
+            .tracked
+            .entry(id)
+            .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, queue)));
+        if tracked.block_for(queues, id, Resource::Disk) {
+            blocks.blocked_count += 1;
+        }
+        self.monitoring.update_flags();
+    }
+}
