@@ -41,7 +41,8 @@ def excursions(api, alert="warm", **query):
     """The topic, start, end and peak of each, sorted."""
     found = api.get(f"{AT}/excursions", **query)["excursions"]
     assert not any(one.get("approximate") for one in found), found
-    return sorted([one["topic"], one["start"], one["end"], one.get("peak")] for one in found if one["alert"] == alert)
+    rows = [[one["topic"], one["start"], one["end"], one.get("peak")] for one in found if one["alert"] == alert]
+    return sorted(rows, key=lambda row: (*row[:2], row[2] is None, *row[2:]))
 
 
 def excursions_by_duckdb(api, folder):
