@@ -37,6 +37,12 @@ pub trait Sink {
         true
     }
 
+    /// The same for the remaining body frames of a large message.
+    #[doc(hidden)]
+    fn must_rest_wait(&mut self, _channel: ChannelKey, _publish: &PublishRef<'_>) -> bool {
+        false
+    }
+
     /// Equivalent to one [`Request::Ack`] for each delivery tag, in order.
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         for delivery_tag in delivery_tags {

@@ -311,7 +311,9 @@ impl Inbound {
         match frame::split(input, self.frame_bytes_max) {
             Split::Incomplete(_) => 0,
             Split::Whole(frame, _)
-                if self.checks_routes && self.must_wait_at_header(frame, out) =>
+                if self.checks_routes
+                    && (self.must_wait_at_header(frame, out)
+                        || self.must_wait_in_body(frame, out)) =>
             {
                 self.is_blocked = true;
                 0

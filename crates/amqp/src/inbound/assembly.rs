@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use menzil_core::Publish;
+use menzil_core::{Body, Publish, PublishRef};
 use menzil_model::Name;
 use menzil_model::wire::Writer as _;
 
@@ -69,6 +69,20 @@ impl PartialMessage {
     /// Returns the memory used: the body so far, the properties and a fixed overhead.
     pub(super) fn memory_bytes(&self) -> u64 {
         OVERHEAD_BYTES + self.properties.len() as u64 + self.received_bytes
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.received_bytes + self.missing_bytes > SMALL_BODY_BYTES_MAX
+    }
+
+    pub(super) fn without_body(&self) -> PublishRef<'_> {
+        PublishRef {
+            exchange: self.fields.exchange.as_bytes(),
+            routing_key: self.fields.routing_key.as_bytes(),
+            mandatory: self.fields.mandatory,
+            properties: &self.properties,
+            body: Body::Whole(&[]),
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -175,6 +189,9 @@ impl From<Publish> for PartialMessage {
         }
     }
 }
+
+/// A body up to this size is finished even if its backlog is blocked meanwhile.
+const SMALL_BODY_BYTES_MAX: u64 = 256 << 10;
 
 /// A chunk that must grow reserves this multiple of the bytes that it needs.
 const GROWTH_FACTOR: usize = 4;

@@ -268,6 +268,20 @@ impl Inbound {
         false
     }
 
+    /// Whether the frame continues a large message whose backlog was blocked after its header.
+    #[cold]
+    pub(super) fn must_wait_in_body(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {
+        if frame.kind == BODY
+            && let Some(channel) = ChannelId::new(frame.channel)
+            && let Some(ChannelState::Open(open)) = self.channels.get(channel)
+            && let ExpectedFrame::Body(message) = &open.expected
+            && message.is_large()
+        {
+            return out.must_rest_wait(self.channel_key(channel), &message.without_body());
+        }
+        false
+    }
+
     fn handle_header_frame(
         &mut self,
         channel: ChannelId,

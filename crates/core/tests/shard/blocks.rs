@@ -266,10 +266,10 @@ fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
     let mut world = world_with(&["q"], LOW_DISK);
     feed(&mut world, "q", 2);
     let connection = key(1, 1).connection;
-    assert!(!world.shard.try_pass_block(connection));
+    assert!(!world.shard.try_pass_block(connection, 1));
     for _ in 0..2 {
         take(&mut world, "q", 1);
-        let passed = (0..1000).filter(|_| world.shard.try_pass_block(connection));
+        let passed = (0..1000).filter(|_| world.shard.try_pass_block(connection, 1));
         assert_eq!(passed.count(), 100);
     }
 }

@@ -39,6 +39,12 @@ pub trait Sink {
         false
     }
 
+    /// The same for the remaining payload of a large PUBLISH.
+    #[doc(hidden)]
+    fn must_rest_wait(&mut self, _publish: &TopicPublish<'_>) -> bool {
+        false
+    }
+
     /// Handles a PUBLISH that is not passed to the core. `answer` is the acknowledgement to send,
     /// if any. Each PUBLISH that does not end the connection is passed either to this method or to
     /// [`Sink::publish`].

@@ -118,7 +118,7 @@ pub struct Alarms {
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
-    held_bytes: AtomicU64,
+    pub(super) held_bytes: AtomicU64,
     /// The estimated size of the checkpoints, which are encoded in memory.
     pub(crate) checkpoint_bytes: AtomicU64,
     pub(crate) is_checkpointing: AtomicBool,

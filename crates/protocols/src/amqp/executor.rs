@@ -285,6 +285,34 @@ impl Sink for Executor<'_> {
         true
     }
 
+    fn must_rest_wait(&mut self, channel: ChannelKey, publish: &PublishRef<'_>) -> bool {
+        if self.is_deferring {
+            return false;
+        }
+        if let Some(cache) = &mut self.permission_cache
+            && let Some((batch, _)) = self.batch.lock()
+        {
+            let mut is_permitted = |subject: Subject<'_>| cache.check(subject) == Some(true);
+            if batch
+                .shard()
+                .permit_publish(channel, publish, &mut is_permitted)
+                .is_err()
+            {
+                return cache.needs_lookup();
+            }
+        }
+        let pending = PendingPublish::Exchange {
+            publish,
+            has_body: true,
+        };
+        let Some(reason) = self.batch.find_block_for_rest(pending) else {
+            return false;
+        };
+        self.batch.connection.flow.hold();
+        self.outcome.block_reason = Some(reason);
+        true
+    }
+
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         if self.is_deferring {
             return self.outcome.deferred.acknowledge(channel, delivery_tags);

@@ -4,6 +4,7 @@
 //! of one read share one lock. Only after unusually costly commands is it unlocked in between.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_core::{BlockReason, ChannelKey, PendingPublish, Refusal, Request, Shard, Subject};
@@ -31,6 +32,9 @@ pub(crate) struct LazyBatch<'a> {
     /// batch applies from the next read.
     pub(crate) has_blocks: bool,
 }
+
+/// The most input that is being executed, and so is not yet part of `assembling_bytes`.
+const UNCOUNTED_INPUT_BYTES: u64 = 512 << 10;
 
 /// The result of a permission check.
 #[derive(PartialEq)]
@@ -167,6 +171,35 @@ impl<'a> LazyBatch<'a> {
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection, pending)?;
         (!batch.try_pass_block(connection)).then_some(block.reason)
+    }
+
+    /// Returns the reason if the rest of a large message must wait, because the messages that many
+    /// connections have begun can fill the disk. A message that cannot be kept in memory is finished.
+    #[cold]
+    pub(crate) fn find_block_for_rest(
+        &mut self,
+        pending: PendingPublish<'_>,
+    ) -> Option<BlockReason> {
+        let node = self.node;
+        let connection = self.connection;
+        let (batch, _) = self.lock()?;
+        let block = batch.find_publish_block(connection.id, pending)?;
+        if block.is_quota
+            || node.alarms.is_memory_near_limit()
+            || batch.may_finish_publish(connection.id)
+        {
+            return None;
+        }
+        let bytes = connection.assembling_bytes.load(Ordering::Relaxed)
+            + batch.shard().transaction_bytes(connection.id)
+            + UNCOUNTED_INPUT_BYTES;
+        node.alarms
+            .reserve_held_bytes(
+                &connection.flow,
+                bytes,
+                node.settings.assembling_bytes_per_node.0,
+            )
+            .then_some(block.reason)
     }
 
     /// Blocks the connection if this permitted publish must wait, and returns whether it must.

@@ -213,6 +213,22 @@ impl Sink for Executor<'_> {
                 .hold_if_blocked(PendingPublish::Topic { publish, has_body })
     }
 
+    fn must_rest_wait(&mut self, publish: &TopicPublish<'_>) -> bool {
+        if !self.can_answer(Right::Write, publish.topic) {
+            return true;
+        }
+        let pending = PendingPublish::Topic {
+            publish,
+            has_body: true,
+        };
+        let must_wait = self.access.may_publish(publish.topic)
+            && self.batch.find_block_for_rest(pending).is_some();
+        if must_wait {
+            self.batch.connection.flow.hold();
+        }
+        must_wait
+    }
+
     /// Handles a publish that the session has dropped. It still counts as progress of a resumable
     /// client, so its answer waits until that count is committed.
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {

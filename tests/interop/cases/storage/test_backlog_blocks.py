@@ -130,6 +130,30 @@ def test_many_abandoned_queues_are_blocked_before_each_has_grown(node):
     assert settled_publish(publisher, 1, "", "small", BODY, PERSISTENT).name == "basic.ack"
 
 
+def test_large_messages_that_have_begun_wait_for_a_new_block(node):
+    culprit, other, device = node.amqp("q", confirms=True), node.amqp(confirms=True), node.mqtt("device")
+    reader = node.amqp()
+    reader.call(1, "queue.bind", queue="q", exchange="amq.topic", routing_key="t")
+    body = bytes(range(256)) * 8192
+    frames = other.publish_frames(1, "", "q", body, PERSISTENT)
+    packet = rawmqtt.packet(0x32, rawmqtt.text("t") + b"\0\1" + body)
+    other.send_bytes(frames[:-1000])
+    device.sock.sendall(packet[:-1000])
+    leave_headroom(node, 64, 16)
+    _, count = flood(culprit, "", "q")
+    other.send_bytes(frames[-1000:])
+    device.sock.sendall(packet[-1000:])
+    until(lambda: [one["state"] for one in node.api().get("connections")].count("blocked") == 3, "the blocks")
+    assert ready_count(reader, 1, "q") == count
+
+    node.watermarks(disk_free_limit=0)
+    culprit.expect(1, "basic.ack")
+    other.expect(1, "basic.ack")
+    device.ack(rawmqtt.PUBACK, 1)
+    reader.call(1, "basic.consume", queue="q", no_ack=True)
+    assert [reader.expect(1, "basic.deliver").body for _ in range(count + 3)].count(body) == 2
+
+
 def test_an_offline_session_is_blocked_until_it_is_deleted(node):
     device = node.mqtt("device", clean=False)
     device.subscribe(("t", 1))

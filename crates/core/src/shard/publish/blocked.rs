@@ -104,8 +104,9 @@ impl Shard {
 
     /// Returns whether a publish may pass a block because its connection receives messages.
     /// Blocking it could keep a backlog from shrinking, because its acknowledgements would wait.
+    /// `publish_count` is 1, or 0 for the rest of a message that has been counted.
     #[doc(hidden)]
-    pub fn try_pass_block(&mut self, connection: ConnectionId) -> bool {
+    pub fn try_pass_block(&mut self, connection: ConnectionId, publish_count: u8) -> bool {
         if let Some(client) = self.streams.clients.get(&connection) {
             return !client.subscriptions.is_empty();
         }
@@ -123,7 +124,7 @@ impl Shard {
             self.clients
                 .channels
                 .get_mut(&key)
-                .is_some_and(try_exempt_publish)
+                .is_some_and(|channel| try_exempt_publish(channel, publish_count))
         })
     }
 
@@ -176,11 +177,11 @@ impl Shard {
     }
 }
 
-fn try_exempt_publish(channel: &mut Channel) -> bool {
+fn try_exempt_publish(channel: &mut Channel, count: u8) -> bool {
     if !channel.consumers.is_empty() || channel.deliveries.len() > 0 {
         return true;
     }
     let is_exempt = channel.exempt_publish_count > 0;
-    channel.exempt_publish_count = channel.exempt_publish_count.saturating_sub(1);
+    channel.exempt_publish_count = channel.exempt_publish_count.saturating_sub(count);
     is_exempt
 }

@@ -37,6 +37,11 @@ impl PartialPublish {
         }
     }
 
+    /// Returns the message with the full chunks that it has so far.
+    pub(super) fn publish(&self) -> &OwnedPublish {
+        &self.publish
+    }
+
     pub(super) fn topic(&self) -> &[u8] {
         &self.publish.topic
     }

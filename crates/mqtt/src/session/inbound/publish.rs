@@ -8,6 +8,7 @@ use bytes::Bytes;
 use menzil_core::{Body, TopicPublish};
 
 use super::assembly::{PartialPublish, split_into_chunks};
+use super::resource_alarm::AlarmState;
 use super::{Inbound, mount};
 use crate::codec::{
     Decoded, PacketId, Place, Properties, PropertyId, Publish, Qos, ReasonCode, TextPolicy,
@@ -209,6 +210,15 @@ impl Inbound {
         let Some(partial_publish) = &mut self.partial_publish else {
             return Ok(0);
         };
+        if self.alarm == AlarmState::CheckingRoutes
+            && !is_reserved(self.config.dollar_topics, partial_publish.topic())
+            && out.must_rest_wait(&partial_publish.publish().borrowed())
+        {
+            self.alarm = AlarmState::Blocked;
+        }
+        if self.alarm == AlarmState::Blocked {
+            return Ok(0);
+        }
         let consumed = partial_publish.append(input);
         if partial_publish.is_complete()
             && let Some(partial_publish) = self.partial_publish.take()

@@ -116,7 +116,12 @@ impl Batch<'_> {
 
     /// Returns whether a publish may pass a block because its connection receives messages.
     pub fn try_pass_block(&mut self, connection: ConnectionId) -> bool {
-        self.state.shard.try_pass_block(connection)
+        self.state.shard.try_pass_block(connection, 1)
+    }
+
+    /// The same for the rest of a message that has begun to arrive.
+    pub fn may_finish_publish(&mut self, connection: ConnectionId) -> bool {
+        self.state.shard.try_pass_block(connection, 0)
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.

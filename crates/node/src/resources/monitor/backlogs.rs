@@ -72,6 +72,17 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     }
 }
 
+/// Returns the size of the incomplete messages that are not held. They may soon be on the disk.
+pub(super) fn arriving_bytes(node: &Node) -> u64 {
+    let bytes = node.assembling_bytes.load(Ordering::Relaxed);
+    bytes.saturating_sub(node.alarms.held_bytes.load(Ordering::Relaxed))
+}
+
+/// Whether so many large messages are arriving together that their growth would be seen too late.
+fn is_burst_arriving(node: &Node, disk: Stage) -> bool {
+    matches!(disk, Stage::Blocking { headroom_bytes } if arriving_bytes(node) >= headroom_bytes / 8)
+}
+
 impl BacklogMonitor {
     /// Blocks the thread.
     pub(super) fn check(&mut self, node: &Node) {
@@ -99,9 +110,9 @@ impl BacklogMonitor {
             }
             self.checks_to_skip = slice_count / SLICES_PER_CHECK;
 
-            let has_many_causes = reviewed
-                .iter()
-                .any(|(_, pressure)| weights.exceed(*pressure));
+            let has_many_causes = reviewed.iter().any(|(_, pressure)| {
+                weights.exceed(*pressure) || is_burst_arriving(node, pressure.disk)
+            });
             if has_many_causes
                 && self
                     .surveyed_at

@@ -14,7 +14,7 @@ use menzil_base::host::resources;
 use menzil_base::log;
 use menzil_core::{Pressure, Stage};
 
-use super::backlogs::{BacklogMonitor, apply_pressure};
+use super::backlogs::{BacklogMonitor, apply_pressure, arriving_bytes};
 use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
@@ -126,7 +126,10 @@ fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
     if usage.disk_free_limit == 0 || !reading.is_disk_free_known {
         return Stage::Normal;
     }
-    let headroom_bytes = usage.disk_free.saturating_sub(usage.disk_free_limit);
+    let headroom_bytes = usage
+        .disk_free
+        .saturating_sub(usage.disk_free_limit)
+        .saturating_sub(arriving_bytes(node));
     disk_margins(node, usage.disk_free_limit).stage(headroom_bytes, previous)
 }
 
