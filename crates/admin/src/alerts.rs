@@ -44,6 +44,7 @@ use menzil_ingest::Ingest;
 use menzil_node::driver::Node;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
 
 use crate::doctor::Doctor;
 use alert::Alert;
@@ -75,6 +76,7 @@ impl Alerts {
     ) {
         messages::register_service(&self, &node);
         restore::register_service(&self, &node);
+        self.observe_departures(&node, &doctor);
         tokio::join!(
             self.route.compare_loop(&node, &doctor),
             findings::observe_loop(&self, &node, &doctor),
@@ -88,20 +90,48 @@ impl Alerts {
         self: &Arc<Self>,
         node: &Arc<Node>,
         ingest: &Arc<Ingest>,
-        doctor: &Doctor,
+        doctor: &Arc<Doctor>,
         backup: &Monitor,
     ) {
         if !self.route.wait_for_receiver(node).await {
             return;
         }
-        tokio::join!(
+        let (file, ..) = tokio::join!(
+            ledger::file_loop(self, node),
             findings::store_loop(self, node),
             ledger::store_loop(self, node),
-            ledger::file_loop(self, node),
             reconciliation::search_loop(self, node, ingest),
             node.until_stopped(Box::pin(sender::send_loop(self, node, doctor, backup))),
         );
+        self.observe_last_losses(node, doctor).await;
+        if let Some(file) = file {
+            ledger::save(self, node, file).await;
+        }
         Box::pin(sender::end_replacement(self, node)).await;
+    }
+
+    fn observe_departures(self: &Arc<Self>, node: &Node, doctor: &Arc<Doctor>) {
+        let alerts = Arc::downgrade(self);
+        let doctor = Arc::clone(doctor);
+        let _ = node.moves.departure_hook.set(Box::new(move |node, shard| {
+            if let Some(alerts) = alerts.upgrade() {
+                for start in findings::observe_losses(&alerts, node, &doctor, &[shard]) {
+                    messages::publish(&alerts, node, start);
+                }
+            }
+        }));
+    }
+
+    async fn observe_last_losses(self: &Arc<Self>, node: &Arc<Node>, doctor: &Arc<Doctor>) {
+        let alerts = Arc::clone(self);
+        let node = Arc::clone(node);
+        let doctor = Arc::clone(doctor);
+        let task = spawn_blocking(move || {
+            let shards: Vec<_> = node.shards.all().collect();
+            let shards: Vec<_> = shards.iter().map(Arc::as_ref).collect();
+            findings::observe_losses(&alerts, &node, &doctor, &shards);
+        });
+        let _ = task.await;
     }
 
     /// Returns the findings that are firing. Waits for the doctor's first report.

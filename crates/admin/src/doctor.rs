@@ -53,6 +53,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::finding;
+pub(crate) use alert_urls::RouteProblems;
 pub(crate) use backup::BackupSample;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{ConsumerActivity, ConsumerState};
@@ -64,6 +65,8 @@ pub(crate) use report::{DESCRIBED_MAX, Report};
 pub(crate) const SAMPLE_SECONDS: u64 = 5;
 /// How long a request waits for the first examination after a start.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a move or a stop waits for a running examination.
+const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The latest report, and what the checks remember between examinations.
 #[derive(Default)]
@@ -75,7 +78,7 @@ pub(crate) struct Doctor {
     consumers: RwLock<Map<ShardId, consumers::ProgressTrackers>>,
     /// The finding about `alert_url`, while requests to it fail.
     delivery_finding: Mutex<Option<finding::Finding>>,
-    nodes_with_other_alert_url: Mutex<Vec<String>>,
+    route_problems: Mutex<RouteProblems>,
 }
 
 #[derive(Default)]
@@ -128,6 +131,22 @@ impl Doctor {
         }
     }
 
+    /// Reports only dropped messages. Their counters end with the shards, so this precedes a move or
+    /// a stop. Blocks the thread.
+    pub(crate) fn examine_losses(&self, node: &Node, shards: &[&ShardDriver]) -> Report {
+        let mut report = Report::default();
+        let Some(mut state) = self.state.try_lock_for(EXAMINATION_TIMEOUT) else {
+            return report;
+        };
+        let now = uptime_seconds(node);
+        for shard in shards {
+            let check = &mut state.hosts.entry(shard.id).or_default().unroutable;
+            check.examine(&Host { node, shard, now }, &mut report);
+        }
+        state.discards.examine(node, now, &mut report);
+        report
+    }
+
     /// The latest report, or `None` if the first examination does not finish in time.
     pub(crate) async fn report(&self) -> Option<Arc<Report>> {
         let mut reports = self.report.subscribe();
@@ -143,8 +162,8 @@ impl Doctor {
         *self.delivery_finding.lock() = finding;
     }
 
-    pub(crate) fn set_nodes_with_other_alert_url(&self, names: Vec<String>) {
-        *self.nodes_with_other_alert_url.lock() = names;
+    pub(crate) fn set_route_problems(&self, problems: RouteProblems) {
+        *self.route_problems.lock() = problems;
     }
 
     /// What a consumer is doing, from its samples and its current counters.
@@ -233,7 +252,7 @@ impl Examination<'_> {
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         trial::examine(&mut report);
-        alert_urls::examine(&self.doctor.nodes_with_other_alert_url.lock(), &mut report);
+        alert_urls::examine(&self.doctor.route_problems.lock(), &mut report);
         if let Some(finding) = self.doctor.delivery_finding.lock().clone() {
             report.add(report::Audience::MonitoringUsers, finding);
         }

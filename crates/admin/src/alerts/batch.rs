@@ -96,7 +96,12 @@ impl Batch {
                     }
                     alerts.store_wakeup.notify_one();
                 }
-                Origin::Corrections(_) => {}
+                Origin::Corrections(_) => {
+                    let feeds = alerts.feeds.lock().clone();
+                    for feed in feeds {
+                        feed.state.lock().confirm_starts(&self.alerts);
+                    }
+                }
                 Origin::Outbox { feed, name } => {
                     if let Some(outbox) = feed.state.lock().outboxes.get_mut(name) {
                         for index in taken.iter().rev() {

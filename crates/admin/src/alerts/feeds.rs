@@ -236,6 +236,7 @@ impl FeedState {
     /// An alert's own times can come from a device's clock, so they are compared with a silence
     /// only if the time of detection is unknown.
     pub(super) fn remove_silenced(&mut self, silences: &Silences) {
+        self.restore_starts(silences);
         let detections = &self.detected_ms;
         let time_of = |position: u64, own_ms: u64| {
             detections
@@ -273,6 +274,35 @@ impl FeedState {
             outbox
                 .queue
                 .retain(|(position, alert)| is_sent(*position, alert));
+        }
+    }
+
+    /// Puts a withheld start before its end, if the silence is over.
+    fn restore_starts(&mut self, silences: &Silences) {
+        if self.withheld.is_empty() {
+            return;
+        }
+        for outbox in self.outboxes.values_mut() {
+            for (position, alert) in std::mem::take(&mut outbox.queue) {
+                if silences.until(&alert.key).is_none()
+                    && self.withheld.remove(&alert.key).is_some()
+                    && !alert.is_firing()
+                {
+                    let start = Alert {
+                        status: Status::Firing,
+                        ..alert.clone()
+                    };
+                    outbox.queue.push_back((position, start));
+                }
+                outbox.queue.push_back((position, alert));
+            }
+        }
+    }
+
+    /// Forgets the withheld starts that the receiver has now accepted.
+    pub(super) fn confirm_starts(&mut self, alerts: &[Alert]) {
+        for start in alerts.iter().filter(|alert| alert.is_firing()) {
+            self.withheld.remove(&start.key);
         }
     }
 

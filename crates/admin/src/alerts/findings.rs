@@ -2,6 +2,9 @@
 //!
 //! One node is *responsible* for each alert. A node that becomes responsible *inherits* the stored
 //! entries, and gives its doctor time to find their problems again before it ends them.
+//!
+//! An unsent entry that the catalog lacks is kept in the ledger's file. If another node becomes
+//! responsible for it, this node still stores it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -13,6 +16,7 @@ use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::feature_level;
+use menzil_node::metadata::catalog::Catalog;
 use menzil_node::metadata::changes::change_catalog;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -80,10 +84,13 @@ fn observe(
     let has_receiver = alerts.route.has_receiver(node);
     let may_have_receiver = alerts.route.may_have_receiver(node);
     let mut tracker = alerts.tracker.lock();
-    tracker.entries.retain(|key, entry| {
-        let is_needed = entry.alert.is_firing() || (may_have_receiver && entry.is_for_url());
-        is_needed && is_responsible(node, key)
-    });
+    tracker
+        .entries
+        .retain(|_, entry| entry.alert.is_firing() || (may_have_receiver && entry.is_for_url()));
+    update_responsibility(&mut tracker, node, now_ms);
+    if !may_have_receiver {
+        tracker.transferred.clear();
+    }
     for entry in tracker.entries.values_mut() {
         if let Some(vhost) = &entry.alert.vhost
             && changed_vhosts.contains(vhost)
@@ -105,9 +112,80 @@ fn observe(
         );
     }
     alerts.has_report.send_replace(true);
+    announce_changes(alerts);
+    changes
+}
+
+/// Starts the alerts for the messages that shards have dropped since the last report. Blocks the
+/// thread.
+pub(super) fn observe_losses(
+    alerts: &Alerts,
+    node: &Node,
+    doctor: &Doctor,
+    shards: &[&ShardDriver],
+) -> Vec<Alert> {
+    let report = doctor.examine_losses(node, shards);
+    let now_ms = calendar_ms(node);
+    let mut tracker = alerts.tracker.lock();
+    let starts: Vec<_> = report
+        .groups()
+        .flat_map(|(findings, _)| findings)
+        .filter(|finding| is_alert(finding))
+        .filter_map(|finding| tracker.observe(Alert::from_finding(finding, now_ms), now_ms))
+        .collect();
+    if !starts.is_empty() {
+        announce_changes(alerts);
+    }
+    starts
+}
+
+fn announce_changes(alerts: &Alerts) {
     alerts.sender_wakeup.notify_one();
     alerts.store_wakeup.notify_one();
-    changes
+    alerts.ledger.update_file();
+}
+
+/// Removes the entries that have become another node's task, and takes back those that have not.
+fn update_responsibility(tracker: &mut Tracker, node: &Node, now_ms: u64) {
+    let Tracker {
+        entries,
+        transferred,
+        ..
+    } = tracker;
+    transferred.extend(entries.extract_if(.., |key, _| !is_responsible(node, key)));
+    transferred.retain(|_, entry| exists_only_here(node, entry));
+    for (key, mut entry) in transferred.extract_if(.., |key, _| is_responsible(node, key)) {
+        entry.held_until_ms = now_ms + rediscovery_ms(node, &entry.alert);
+        entries.entry(key).or_insert(entry);
+    }
+}
+
+/// Whether neither the receiver nor the catalog has this occurrence of an alert, or a later one.
+fn exists_only_here(node: &Node, entry: &Entry) -> bool {
+    entry.has_unsent_start()
+        && stored_entry(&node.catalog.read(), &entry.alert.key)
+            .is_none_or(|old| old.alert.since < entry.alert.since)
+}
+
+/// Returns the lines for the ledger's file.
+pub(super) fn encode_unstored(alerts: &Alerts, node: &Node) -> Vec<String> {
+    let tracker = alerts.tracker.lock();
+    tracker
+        .entries
+        .values()
+        .chain(tracker.transferred.values())
+        .filter(|entry| exists_only_here(node, entry))
+        .map(|entry| json!(entry).to_string())
+        .collect()
+}
+
+/// Reads the entries among the lines of the ledger's file. The next report assigns them to a node.
+pub(super) fn load_unstored(alerts: &Alerts, content: &str) {
+    let entries = content
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Entry>(line).ok())
+        .map(|entry| (entry.alert.key.clone(), entry));
+    alerts.tracker.lock().transferred.extend(entries);
 }
 
 /// Updates the tracker from a report, and returns the starts and ends.
@@ -301,11 +379,12 @@ fn store(alerts: &Alerts, node: &Node) {
     }
     // No user makes this change, so the user name is empty.
     let _ = change_catalog(node, &Name::empty(), |draft| {
-        for entry in changes
-            .iter()
-            .filter(|entry| is_responsible(node, &entry.alert.key))
-        {
+        for entry in &changes {
             let name = entry.alert.key.catalog_name();
+            let is_new = entry.has_unsent_start() && draft.catalog.alerts.get([&name]).is_none();
+            if !is_new && !is_responsible(node, &entry.alert.key) {
+                continue;
+            }
             if entry.is_finished() {
                 draft.catalog.alerts.remove([name]);
             } else {
@@ -314,18 +393,19 @@ fn store(alerts: &Alerts, node: &Node) {
         }
         Ok(())
     });
+    alerts
+        .tracker
+        .lock()
+        .transferred
+        .retain(|_, entry| exists_only_here(node, entry));
+    alerts.ledger.update_file();
 }
 
 /// Returns the entries that differ from the catalog. A finished entry is forgotten only once the
 /// catalog lacks it, because it would otherwise be inherited again.
 fn unstored_changes(tracker: &mut Tracker, node: &Node) -> Vec<Entry> {
     let catalog = node.catalog.read();
-    let stored = |entry: &Entry| {
-        catalog
-            .alerts
-            .get([entry.alert.key.catalog_name()])
-            .and_then(decode)
-    };
+    let stored = |entry: &Entry| stored_entry(&catalog, &entry.alert.key);
     tracker
         .entries
         .retain(|_, entry| !entry.is_finished() || stored(entry).is_some());
@@ -335,9 +415,19 @@ fn unstored_changes(tracker: &mut Tracker, node: &Node) -> Vec<Entry> {
         .filter(|entry| {
             entry.is_for_url() && stored(entry).is_none_or(|old| !old.has_same_state(entry))
         })
+        .chain(
+            tracker
+                .transferred
+                .values()
+                .filter(|entry| stored(entry).is_none()),
+        )
         .take(STORED_AT_ONCE_MAX)
         .cloned()
         .collect()
+}
+
+fn stored_entry(catalog: &Catalog, key: &Key) -> Option<Entry> {
+    catalog.alerts.get([key.catalog_name()]).and_then(decode)
 }
 
 fn decode(value: &Value) -> Option<Entry> {

@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Alerts;
 use super::alert::{Alert, READING, shorten_object};
-use super::findings::{can_store, has_current_catalog, is_responsible, run_store};
+use super::findings::{self, can_store, has_current_catalog, is_responsible, run_store};
 use super::key::{Key, Scope};
 use super::ledger_file::LedgerFile;
 use super::silences::Silences;
@@ -410,8 +410,12 @@ impl Ledger {
             .collect()
     }
 
-    fn load(&self, file: &LedgerFile) {
-        for json in file.read().lines() {
+    pub(super) fn update_file(&self) {
+        self.changes.send_replace(());
+    }
+
+    fn load(&self, content: &str) {
+        for json in content.lines() {
             if let Some(record) = Record::decode(json) {
                 self.state
                     .lock()
@@ -423,14 +427,15 @@ impl Ledger {
         self.changes.send_replace(());
     }
 
-    /// Writes the unstored additions to the file. Findings sort first, so they get its space first.
-    fn save(&self, file: &mut LedgerFile) {
+    /// Writes the unstored additions to the file, and then `entries`. Findings sort first, so they get
+    /// its space first.
+    fn save(&self, file: &mut LedgerFile, entries: &[String]) {
         let state = self.state.lock();
-        let content =
-            LedgerFile::encode(state.unstored.values().filter_map(|change| match change {
-                Change::Add(json) => Some(json.as_str()),
-                Change::Remove(_) => None,
-            }));
+        let records = state.unstored.values().filter_map(|change| match change {
+            Change::Add(json) => Some(json.as_str()),
+            Change::Remove(_) => None,
+        });
+        let content = LedgerFile::encode(records.chain(entries.iter().map(String::as_str)));
         drop(state);
         file.write(content);
     }
@@ -453,23 +458,35 @@ pub(super) async fn store_loop(alerts: &Arc<Alerts>, node: &Arc<Node>) {
 }
 
 /// Keeps the file current. This is apart from [`store_loop`], which can wait long for a majority.
-pub(super) async fn file_loop(alerts: &Arc<Alerts>, node: &Node) {
+///
+/// Returns the file when the server stops.
+pub(super) async fn file_loop(alerts: &Arc<Alerts>, node: &Arc<Node>) -> Option<LedgerFile> {
     let mut changes = alerts.ledger.changes.subscribe();
     let file = LedgerFile::new(&node.settings.data_dir);
-    let task_alerts = Arc::clone(alerts);
-    let mut task = spawn_blocking(move || {
-        task_alerts.ledger.load(&file);
+    let (content, mut file) = spawn_blocking(move || (file.read(), file)).await.ok()?;
+    findings::load_unstored(alerts, &content);
+    alerts.ledger.load(&content);
+    drop(content);
+    while node.until_stopped(changes.changed()).await.is_some() {
+        file = save(alerts, node, file).await?;
+    }
+    Some(file)
+}
+
+pub(super) async fn save(
+    alerts: &Arc<Alerts>,
+    node: &Arc<Node>,
+    mut file: LedgerFile,
+) -> Option<LedgerFile> {
+    let alerts = Arc::clone(alerts);
+    let node = Arc::clone(node);
+    let task = spawn_blocking(move || {
+        alerts
+            .ledger
+            .save(&mut file, &findings::encode_unstored(&alerts, &node));
         file
     });
-    while let Ok(mut file) = task.await
-        && node.until_stopped(changes.changed()).await.is_some()
-    {
-        let alerts = Arc::clone(alerts);
-        task = spawn_blocking(move || {
-            alerts.ledger.save(&mut file);
-            file
-        });
-    }
+    task.await.ok()
 }
 
 /// Returns the last change of each alert in a request.

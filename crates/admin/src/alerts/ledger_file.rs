@@ -1,4 +1,4 @@
-//! The file for the open alerts that the catalog does not have yet.
+//! The file for the open and unsent alerts that the catalog does not have yet.
 //!
 //! It has one line of JSON for each, and is padded with spaces to a fixed size. It is overwritten in
 //! place, which needs no free disk space. A reader skips the lines that a crash has damaged.

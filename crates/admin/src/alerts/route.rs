@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::log;
 use menzil_cluster::NodeId;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
@@ -18,7 +19,7 @@ use serde_json::Value;
 
 use super::key::digest;
 use super::webhook::{self, Failure};
-use crate::doctor::Doctor;
+use crate::doctor::{Doctor, RouteProblems};
 
 const SETTING_SERVICE: &str = "alerts-url-digest";
 const POST_SERVICE: &str = "alerts-post";
@@ -28,6 +29,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Route {
     answers: Arc<Mutex<BTreeMap<NodeId, Setting>>>,
+    own_failure: Mutex<Option<OwnFailure>>,
+}
+
+/// The failure of this node's last request, which then succeeded through another member.
+struct OwnFailure {
+    reason: String,
+    /// A single failure is more likely the receiver's, so the doctor reports only a repeated one.
+    is_repeated: bool,
 }
 
 /// The digest of a node's `alert_url`, if it has one.
@@ -62,7 +71,10 @@ impl Route {
         if own.is_some() {
             match webhook::post(node, body).await {
                 Err(unreachable @ Failure::Unreachable(_)) => failure = Some(unreachable),
-                result => return result,
+                result => {
+                    *self.own_failure.lock() = None;
+                    return result;
+                }
             }
         }
         // A receiver that has answered is not asked again through another member.
@@ -74,7 +86,12 @@ impl Route {
                 && !refusing.contains(&url)
             {
                 match relay(cluster, &member, body).await {
-                    Ok(()) => return Ok(()),
+                    Ok(()) => {
+                        if let (Some(_), Some(failure)) = (&own, &failure) {
+                            self.record_own_failure(failure.to_string());
+                        }
+                        return Ok(());
+                    }
                     Err(refusal @ Failure::Refused { .. }) => {
                         refusing.push(url);
                         failure = Some(refusal);
@@ -86,6 +103,26 @@ impl Route {
         Err(failure.unwrap_or_else(|| {
             Failure::Unreachable("no node that has this setting is reachable".to_owned())
         }))
+    }
+
+    /// Returns why the last request needed another member, although this node has `alert_url`.
+    pub(crate) fn own_failure(&self) -> Option<String> {
+        Some(self.own_failure.lock().as_ref()?.reason.clone())
+    }
+
+    fn record_own_failure(&self, reason: String) {
+        let mut failure = self.own_failure.lock();
+        let is_repeated = failure.is_some();
+        if !is_repeated {
+            log::warn(
+                "cannot reach alert_url; another node has sent the request",
+                &[("error", &reason)],
+            );
+        }
+        *failure = Some(OwnFailure {
+            reason,
+            is_repeated,
+        });
     }
 
     /// Returns the other members that have `alert_url`, with its digest.
@@ -121,9 +158,18 @@ impl Route {
             if own.is_some() {
                 let mut members = self.members(node);
                 members.retain(|(_, answer)| answer.as_ref().is_some_and(|other| *other != own));
-                doctor.set_nodes_with_other_alert_url(
-                    members.into_iter().map(|(member, _)| member.name).collect(),
-                );
+                doctor.set_route_problems(RouteProblems {
+                    nodes_with_other_url: members
+                        .into_iter()
+                        .map(|(member, _)| member.name)
+                        .collect(),
+                    own_failure: self
+                        .own_failure
+                        .lock()
+                        .as_ref()
+                        .filter(|failure| failure.is_repeated)
+                        .map(|failure| failure.reason.clone()),
+                });
             }
             if !node.sleep(POLL_INTERVAL).await {
                 return;

@@ -18,6 +18,8 @@ const UNDELIVERED_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct Tracker {
     pub(super) entries: BTreeMap<Key, Entry>,
+    /// The unsent alerts that the catalog lacks, and for which this node is not responsible.
+    pub(super) transferred: BTreeMap<Key, Entry>,
     /// The objects of each summary in the last report, the newest first.
     summarized: BTreeMap<Key, Vec<String>>,
 }
@@ -34,6 +36,9 @@ pub(super) struct Entry {
     /// False for an inherited alert, until the doctor finds its problem again.
     #[serde(skip)]
     pub(super) is_observed: bool,
+    /// Whether the end of an earlier occurrence was still waiting when this one began.
+    #[serde(skip)]
+    has_unsent_end: bool,
 }
 
 impl Tracker {
@@ -82,11 +87,15 @@ impl Tracker {
             }
         }
         let news = is_news.then(|| alert.clone());
+        let has_unsent_end = self.entries.get(&alert.key).is_some_and(|old| {
+            old.has_unsent_end || (!old.alert.is_firing() && old.delivered == Some(Status::Firing))
+        });
         let entry = Entry {
             alert,
             delivered,
             held_until_ms: now_ms + ABSENCE_MS,
             is_observed: true,
+            has_unsent_end,
         };
         self.entries.insert(entry.alert.key.clone(), entry);
         news
@@ -156,7 +165,7 @@ impl Tracker {
         let mut pending = Vec::new();
         for entry in self.entries.values_mut().filter(|entry| entry.is_for_url()) {
             let alert = &entry.alert;
-            if silences.mutes(alert) {
+            if silences.mutes(alert) && (alert.is_firing() || !entry.has_unsent_end) {
                 // An alert that outlasts its silence is sent again.
                 entry.delivered = (!alert.is_firing()).then_some(Status::Resolved);
                 continue;
@@ -186,6 +195,7 @@ impl Tracker {
             && (!sent.is_summary() || entry.alert.text == sent.text)
         {
             entry.delivered = Some(sent.status);
+            entry.has_unsent_end = false;
         }
     }
 }
@@ -194,6 +204,10 @@ impl Entry {
     /// A failure of `alert_url` is not sent to it, because it would arrive only after its end.
     pub(super) fn is_for_url(&self) -> bool {
         self.alert.kind != "alert_delivery" || self.alert.object != "alert_url"
+    }
+
+    pub(super) fn has_unsent_start(&self) -> bool {
+        self.is_for_url() && self.delivered.is_none()
     }
 
     pub(super) fn is_finished(&self) -> bool {

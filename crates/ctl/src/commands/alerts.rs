@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use menzil_parse::duration::{self, Calendar, Options};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::doctor::{WIDTH, indent_and_wrap};
@@ -122,16 +123,25 @@ fn silence(client: &Client, key: &str, body: &Value) -> Result<(), Error> {
     print_line("The silence is stored.");
     // The silence is valid either way, but a mistyped key would otherwise go unnoticed.
     if let Ok(response) = client.get(&["alerts"]) {
-        let prefix = format!("{key}:");
-        let is_covered = |alert: &Value| format!("{}:", text(alert, "key")).starts_with(&prefix);
+        let prefix = key_parts(key);
+        let is_covered = |alert: &Value| key_parts(&text(alert, "key")).starts_with(&prefix);
         if !array_items(field(&response, "alerts"))
             .iter()
             .any(is_covered)
         {
             print_warning("It covers none of the alerts that are listed now.");
+            if key.ends_with(':') {
+                print_warning("To cover all alerts below this key, omit its last colon.");
+            }
         }
     }
     Ok(())
+}
+
+fn key_parts(key: &str) -> Vec<Vec<u8>> {
+    key.split(':')
+        .map(|part| percent_decode_str(part).collect())
+        .collect()
 }
 
 fn format_list(response: &Value, is_complete: bool) -> String {

@@ -4,8 +4,8 @@
 //! connections. *Promotion* is the moment at which the new leader starts its shard.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use menzil_cluster::{GroupId, LogPosition, NodeId};
@@ -25,8 +25,11 @@ const MOVES_MAX: usize = 8;
 
 /// The function that creates the connections for the clients that a new leader takes over.
 pub(crate) type PromotionHook = Box<dyn Fn(&Arc<Node>, Promotion) + Send + Sync>;
+/// A function that reads a shard before it moves to another node. It may block the thread.
+pub type DepartureHook = Box<dyn Fn(&Node, &ShardDriver) + Send + Sync>;
 
 pub struct MoveState {
+    pub departure_hook: OnceLock<DepartureHook>,
     /// The promotion hook. A read lock is held while a shard starts, so that the hook sees each
     /// shard once.
     pub(crate) hook: RwLock<Option<PromotionHook>>,
@@ -180,6 +183,7 @@ pub(crate) struct HandoffBudget {
 impl MoveState {
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
+            departure_hook: OnceLock::new(),
             hook: RwLock::default(),
             has_hook: AtomicBool::new(false),
             running: AtomicUsize::new(0),

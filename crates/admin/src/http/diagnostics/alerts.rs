@@ -263,19 +263,18 @@ pub(crate) async fn send_test(State(admin): State<Admin>) -> Reply {
         ));
     }
     let text = format!("This is a test of the alerts of node {}.", node_name());
-    admin
-        .alerts
-        .route
+    let bad_gateway = |text: String| ApiError::new(StatusCode::BAD_GATEWAY, "bad_gateway", text);
+    let route = &admin.alerts.route;
+    route
         .post(&admin.node, &webhook::notice("test", &text))
         .await
-        .map_err(|failure| {
-            ApiError::new(
-                StatusCode::BAD_GATEWAY,
-                "bad_gateway",
-                format_args!("cannot send to alert_url: {failure}"),
-            )
-        })?;
+        .map_err(|failure| bad_gateway(format!("cannot send to alert_url: {failure}")))?;
     admin.doctor.set_delivery_finding(None);
+    if let Some(failure) = route.own_failure() {
+        return Err(bad_gateway(format!(
+            "another node has sent the test, because this node cannot reach alert_url: {failure}"
+        )));
+    }
     no_content()
 }
 

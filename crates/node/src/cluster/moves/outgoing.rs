@@ -145,6 +145,7 @@ impl Move {
             let copy = self
                 .copy_messages(cluster, &mut successor, turn.bytes)
                 .await?;
+            self.run_blocking(announce_departure).await;
             let is_ready = self.prepare_pause(cluster, &mut idle, &turn.idle_ids).await;
             Ok((copy, is_ready))
         };
@@ -314,6 +315,7 @@ impl Move {
     /// Transfers the leadership with only the log, because `reason` prevents a handoff. If that
     /// would lose messages and the move is not forced, the leader stays.
     async fn transfer_without_handoff(&mut self, cluster: &Cluster, reason: &str) {
+        self.run_blocking(announce_departure).await;
         // Closing a connection deletes its exclusive queues, so their messages are counted first.
         let count = |_: &Node, shard: &ShardDriver| TransientMessages::count(shard);
         let messages_before = self.run_blocking(count).await.flatten();
@@ -709,6 +711,12 @@ impl Move {
         let node = Arc::clone(&self.node);
         let shard = Arc::clone(&self.shard);
         spawn_blocking(move || work(&node, &shard)).await.ok()
+    }
+}
+
+fn announce_departure(node: &Node, shard: &ShardDriver) {
+    if let Some(hook) = node.moves.departure_hook.get() {
+        hook(node, shard);
     }
 }
 
