@@ -214,6 +214,9 @@ impl Sink for Executor<'_> {
     }
 
     fn must_rest_wait(&mut self, publish: &TopicPublish<'_>) -> bool {
+        if !self.batch.has_blocks {
+            return false;
+        }
         if !self.can_answer(Right::Write, publish.topic) {
             return true;
         }

@@ -144,6 +144,8 @@ def test_large_messages_that_have_begun_wait_for_a_new_block(node):
     other.send_bytes(frames[-1000:])
     device.sock.sendall(packet[-1000:])
     until(lambda: [one["state"] for one in node.api().get("connections")].count("blocked") == 3, "the blocks")
+    node.watermarks(disk_free_limit="1GB")
+    until(lambda: findings(node, "alarm"), "the alarm, which must not release them")
     assert ready_count(reader, 1, "q") == count
 
     node.watermarks(disk_free_limit=0)

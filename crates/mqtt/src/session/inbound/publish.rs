@@ -210,7 +210,7 @@ impl Inbound {
         let Some(partial_publish) = &mut self.partial_publish else {
             return Ok(0);
         };
-        if self.alarm == AlarmState::CheckingRoutes
+        if matches!(self.alarm, AlarmState::CheckingRoutes | AlarmState::Raised)
             && !is_reserved(self.config.dollar_topics, partial_publish.topic())
             && out.must_rest_wait(&partial_publish.publish().borrowed())
         {
