@@ -95,11 +95,23 @@ impl Batch {
         } else {
             1
         };
+        let mut first_arrival = None;
         for _ in 0..reads {
             if !batch.has_more || batch.is_full() {
                 break;
             }
-            let entries = peek_entries(shard, backlog, batch.last, read_bytes_max(ingest));
+            let mut entries = peek_entries(shard, backlog, batch.last, read_bytes_max(ingest));
+            let too_late = rules.silence_tolerance_ms().and_then(|tolerance| {
+                entries.iter().position(|entry| {
+                    let arrival = entry.receipt().received_at;
+                    arrival > *first_arrival.get_or_insert(arrival) + tolerance
+                })
+            });
+            match too_late {
+                Some(0) => break,
+                Some(count) => entries.truncate(count),
+                None => {}
+            }
             if !batch.reserve_memory(ingest, &entries) {
                 break;
             }

@@ -194,7 +194,8 @@ impl Feeder {
             None => ingest.store.sink(&text_of(shard.name.as_bytes())),
         };
         let node = &ingest.node;
-        let mut rules = ingest_rules::applicable(&node.settings, &node.catalog.read(), &shard.name);
+        let catalog = node.catalog.read();
+        let mut rules = ingest_rules::applicable(&node.settings, &catalog, &shard.name);
         rules.sort_by(|a, b| a.collection.cmp(&b.collection));
 
         let mut has_more = false;
@@ -222,6 +223,7 @@ impl Feeder {
                 sink: sink.as_ref(),
                 backlog: &backlog,
                 rules: &collection_rules(&rules, backlog.collection.as_str()),
+                catalog: &catalog,
                 flaws: &self.flaws,
                 rules_in_use: &self.rules_in_use,
                 alerts: &self.alerts,

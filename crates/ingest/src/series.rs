@@ -162,6 +162,23 @@ impl SeriesWriter {
         self.alerts.review(target, cursor, is_counted)
     }
 
+    /// Starts the silences that a message with this arrival time would hide once it is stored.
+    pub(crate) fn review_alerts_before(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+        arrival: u64,
+    ) -> Result<(), Error> {
+        if let Some(tolerance) = target.rules.silence_tolerance_ms()
+            && self
+                .alerts
+                .schedule_if_due(arrival.saturating_sub(tolerance).cast_signed())
+        {
+            self.review_alerts(target, cursor)?;
+        }
+        Ok(())
+    }
+
     /// Whether documents up to the cursor are still to be counted.
     pub(crate) fn is_backfilling(&self, cursor: Cursor) -> bool {
         self.settings.is_some() && self.counted_id() < cursor.last_id

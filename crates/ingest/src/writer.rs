@@ -20,6 +20,8 @@ use menzil_documents::Error;
 use menzil_documents::sink::{Cursor, Sink};
 use menzil_model::{Map, QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::catalog::Catalog;
+use menzil_node::metadata::ingest_rules;
 use parking_lot::Mutex;
 
 use self::space::SpaceShare;
@@ -55,6 +57,8 @@ pub(crate) struct Target<'a> {
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
     pub(crate) rules: &'a Rules,
+    /// The catalog from which the rules were read.
+    pub(crate) catalog: &'a Catalog,
     /// The counts of problems in payloads, for all collections of the virtual host.
     pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
     pub(crate) rules_in_use: &'a RulesInUse,
@@ -147,6 +151,15 @@ impl Writer {
             let Some(batch) = next_batch.take() else {
                 break;
             };
+            // The batch can have messages that were published after the change.
+            if target.have_rules_changed() {
+                has_more = true;
+                break;
+            }
+            if let Some(first) = batch.rows.first() {
+                self.series
+                    .review_alerts_before(target, cursor, first.received_at)?;
+            }
             let Some(_claim) = self.space.admit(target, &batch)? else {
                 break;
             };
@@ -337,6 +350,18 @@ impl Target<'_> {
     /// Runs `work` in a cluster, and does nothing on a single node.
     fn if_clustered(&self, work: impl FnOnce(&Leader) -> Result<(), Error>) -> Result<(), Error> {
         self.leader.map_or(Ok(()), work)
+    }
+
+    fn have_rules_changed(&self) -> bool {
+        let node = &self.ingest.node;
+        let rules_in = |catalog: &Catalog| {
+            let mut rules = ingest_rules::applicable(&node.settings, catalog, &self.shard.name);
+            rules.retain(|rule| rule.collection == self.backlog.collection.as_str());
+            rules
+        };
+        let current = node.catalog.read();
+        !std::ptr::eq(current.as_ref(), self.catalog)
+            && rules_in(&current) != rules_in(self.catalog)
     }
 
     fn read_batch(&self, after: Sequence, cursor: Cursor) -> Result<Option<Batch>, Error> {

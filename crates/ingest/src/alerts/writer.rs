@@ -224,6 +224,15 @@ impl AlertWriter {
         Ok(())
     }
 
+    /// Ends the pause before the next review if a silence can be due by a time, and returns whether it did.
+    pub(crate) fn schedule_if_due(&mut self, time: i64) -> bool {
+        let is_due = self.silence_due <= time;
+        if is_due {
+            self.next_review = None;
+        }
+        is_due
+    }
+
     /// Returns the length of each silence in milliseconds.
     fn silences(&self) -> impl Iterator<Item = i64> {
         self.definitions()

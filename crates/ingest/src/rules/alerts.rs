@@ -18,6 +18,10 @@ use super::{Rule, Rules, exact_filter};
 /// The number of bindings, and of exchanges, that are examined for one rule.
 const EXAMINED_MAX: usize = 1000;
 
+/// While messages wait to be stored, a silence is measured to this fraction of its length.
+const SILENCE_TOLERANCE_DIVISOR: u64 = 20;
+const SILENCE_TOLERANCE_MS_MIN: u64 = 2000;
+
 /// Filters for routing keys, by the name of an exchange.
 type Routes = BTreeMap<String, BTreeSet<String>>;
 
@@ -108,6 +112,19 @@ impl Rules {
             }
         }
         definitions
+    }
+
+    /// Returns how far apart the arrivals in one batch may be, so that it hides no silence.
+    pub(crate) fn silence_tolerance_ms(&self) -> Option<u64> {
+        let seconds = self
+            .iter()
+            .flat_map(|rule| rule.alerts.iter().flatten())
+            .filter_map(|alert| alert.silent_seconds)
+            .min()?;
+        Some(
+            (seconds.saturating_mul(1000) / SILENCE_TOLERANCE_DIVISOR)
+                .max(SILENCE_TOLERANCE_MS_MIN),
+        )
     }
 
     /// Returns [`Definition::readers`].
