@@ -39,8 +39,13 @@ fn describe(alert: &Definition) -> String {
         Some(field) => format!("field {}", quoted(field)),
         None => "any field".to_owned(),
     };
+    let cause = if alert.is_field_excluded() {
+        ", which the `fields` of the first matching rule leave out"
+    } else {
+        ""
+    };
     format!(
-        "alert {} of ingest rule {} cannot fire, because there are no readings of {field}",
+        "alert {} of ingest rule {} cannot fire, because there are no readings of {field}{cause}",
         quoted(&alert.name),
         quoted(&alert.rule)
     )

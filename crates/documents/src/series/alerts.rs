@@ -21,10 +21,12 @@ mod renaming;
 mod restore;
 mod run;
 mod silence;
+mod span;
 mod state;
 mod succession;
 mod table;
 mod uncounted;
+mod upload;
 mod uptime;
 
 pub use self::copy::{AlertPage, AlertPosition};

@@ -730,7 +730,8 @@ fn an_excursion_in_a_backlog_is_reported_whatever_precedes_it() {
                 4
             }
         };
-        let start = now - 30 * MINUTE;
+        let offset = dice.choice([0, 0, 20, 180, -300]).unwrap() * MINUTE;
+        let start = now + offset - 30 * MINUTE;
         let mut backlog: Vec<_> = (0..20)
             .map(|minute| (device, start + minute * MINUTE, value(minute)))
             .collect();
@@ -745,14 +746,14 @@ fn an_excursion_in_a_backlog_is_reported_whatever_precedes_it() {
                 .map(|number| {
                     (
                         device,
-                        now - 5 * MINUTE + number,
+                        now + offset - 5 * MINUTE + number,
                         12 - 8 * i32::from(number > 0),
                     )
                 })
                 .collect(),
             _ => backlog.drain(..2).collect(),
         };
-        collection.append(now, &[(device, now, 4)]);
+        collection.append(now, &[(device, now + offset, 4)]);
         let pause = dice.choice([6000, 40_000, 10 * MINUTE]).unwrap();
         for reading in &prelude {
             now += pause;
@@ -760,17 +761,21 @@ fn an_excursion_in_a_backlog_is_reported_whatever_precedes_it() {
         }
         let size = dice.choice([1, 3, 20]).unwrap();
         let interval = dice.choice([10, 2000]).unwrap();
+        let has_current_readings = dice.bool();
         for upload in backlog.chunks(size) {
             now += interval;
             collection.append(now, upload);
+            if has_current_readings {
+                collection.append(now, &[(device, now + offset, 4)]);
+            }
         }
         now += MINUTE;
-        collection.append(now, &[(device, now, 4)]);
+        collection.append(now, &[(device, now + offset, 4)]);
         let mut own = collection.outlines();
         own.retain(|one| one.0 == format!("t/{device}"));
         assert!(
             !own.is_empty() && own.iter().all(|one| one.2.is_some()),
-            "{own:?} after {prelude:?} {backlog:?} {pause} {size} {interval}"
+            "{own:?} after {prelude:?} {backlog:?} {pause} {size} {interval} {offset} {has_current_readings}"
         );
     }
 }
@@ -789,5 +794,40 @@ fn neither_a_time_in_the_future_nor_a_retry_ends_an_excursion(store: &Store) {
     assert_eq!(
         collection.outlines(),
         [("t/1".to_owned(), NOW + MINUTE, None, Some(12.0))]
+    );
+}
+
+test_on_both_sinks!(a_backlog_ends_no_excursion_after_a_pause_or_with_a_clock_that_is_ahead);
+fn a_backlog_ends_no_excursion_after_a_pause_or_with_a_clock_that_is_ahead(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let both = |time, value| [(1, time, value), (2, time + 180 * MINUTE, value)];
+    for time in [NOW - 5 * MINUTE, NOW] {
+        collection.append(time, &both(time, 12));
+    }
+    collection.append(NOW + 1000, &both(NOW - 70 * MINUTE, 4));
+    for number in 1..60 {
+        collection.append(
+            NOW + 130_000 + number * 300,
+            &both(NOW - (70 - number) * MINUTE, 4),
+        );
+    }
+    let ends: Vec<_> = collection.outlines().iter().map(|one| one.2).collect();
+    assert_eq!(ends, [None, None]);
+}
+
+test_on_both_sinks!(a_batch_from_a_clock_that_was_set_back_is_reported);
+fn a_batch_from_a_clock_that_was_set_back_is_reported(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    for (start, warm) in [(START, 0..0), (START + 500, 20..50)] {
+        let value = |minute| if warm.contains(&minute) { 14 } else { 4 };
+        let batch: Vec<_> = (0..60)
+            .map(|minute| (1, start + minute * MINUTE, value(minute)))
+            .collect();
+        collection.append(NOW, &batch);
+    }
+    let [start, end] = [20, 50].map(|minute| START + 500 + minute * MINUTE);
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), start, Some(end), Some(14.0))]
     );
 }

@@ -409,6 +409,35 @@ def test_readings_that_wait_for_the_database_are_no_silence(node, postgres):
         assert not any(begin < arrival < begin + 1000 for arrival in arrivals)
 
 
+def test_a_silence_that_ends_while_the_database_is_down_is_reported(node, postgres):
+    own = start(node, {"ingest_url": postgres.url}, alerts=[DEAD])
+    send(own, by_minute("other", [4]))
+    until(lambda: excursions(own.api(), "dead"))
+    postgres.kill9()
+    send(own, by_minute("a", [4]))
+    time.sleep(10)
+    send(own, by_minute("a", [4], first=5))
+    postgres.start()
+    until(lambda: any(end for _, _, end, _ in excursions(own.api(), "dead", topic="cold/a")))
+
+
+@pytest.mark.parametrize("first", [0, 946_684_800_000, at(0)], ids=["1970", "2000", "late"])
+def test_a_backlog_with_replaced_times_keeps_its_excursion(node, first):
+    own = start(node, max_lateness_seconds=60)
+    for minute, celsius in enumerate([4, 14, 4, *[14] * 8, 15, 4]):
+        send(own, [reading("van", first // 1000 + minute * 60, celsius)])
+    [one] = own.api().get(f"{AT}/excursions")["excursions"]
+    assert (one["start"] - first, one["end"] - first, one["peak"]) == (3 * MINUTE, 12 * MINUTE, 15)
+
+
+def test_a_rule_that_leaves_out_the_field_of_another_rules_alert_is_a_finding(node):
+    own = start(node)
+    send(own, by_minute("a", [4] * 100))
+    assert excursions(own.api()) == []
+    own.api().put("ingest-rules/%2F/battery", RULE | {"alerts": [], "fields": [{"name": "volts"}]})
+    until(lambda: any("leave out" in one["text"] for one in own.api().get("doctor")["findings"]))
+
+
 def test_an_alert_applies_to_the_devices_of_its_rule_until_it_changes(node, sink):
     own = start(node, sink, alerts=[WARM | {"below": 2}])
     api = own.api()

@@ -112,7 +112,12 @@ impl Backlog {
     /// backlog does not make it slow.
     pub(super) fn is_slow(&self) -> bool {
         let all = self.all;
-        (all == self.steady && all.fits_in(all.elapsed_ms)) || all.fits_in(all.active_ms())
+        let duration_ms = if all == self.steady {
+            all.elapsed_ms.min(2 * all.active_ms())
+        } else {
+            all.active_ms()
+        };
+        all.fits_in(duration_ms)
     }
 
     /// Whether the readings must be taken for current ones.

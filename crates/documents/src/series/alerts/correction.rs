@@ -6,7 +6,8 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::neighbours::{self, Lookup, NO_SERIES};
-use super::run::{Run, Span};
+use super::run::Run;
+use super::span::Span;
 use super::state::AlertState;
 use crate::Error;
 use crate::document::Row;

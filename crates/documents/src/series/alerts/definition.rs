@@ -90,6 +90,24 @@ impl Definition {
         }
     }
 
+    /// Whether the rules that read a limit's messages give its field no series.
+    pub fn is_field_excluded(&self) -> bool {
+        let Some(own) = self.readers.last() else {
+            return false;
+        };
+        let reads_all = |reader: &Reader| {
+            reader.exchange == own.exchange
+                && filter_matches(&reader.filter, &own.filter)
+                && (reader.filter.ends_with('#') || !own.filter.ends_with('#'))
+        };
+        self.condition.silence_ms().is_none()
+            && self
+                .readers
+                .iter()
+                .take_while(|reader| reader.field_options.is_empty())
+                .any(reads_all)
+    }
+
     /// Whether the runs of an earlier definition continue under this one.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         self.rule == earlier.rule

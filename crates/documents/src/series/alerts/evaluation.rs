@@ -7,14 +7,17 @@
 
 mod arrival;
 mod streak;
+mod uploads;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::clock::Clock;
 use super::definition::Definition;
 use super::neighbours::{self, Lookup, NO_SERIES};
-use super::run::{Run, Span};
+use super::run::Run;
+use super::span::Span;
 use super::state::AlertState;
+use super::upload::replaced_time;
 use crate::Error;
 use crate::document::Row;
 use crate::series::state::State;
@@ -36,6 +39,9 @@ pub(in crate::series) struct Evaluator {
     readings: Vec<(usize, Reading)>,
     /// The positions of the series that have a reading beyond a limit, each with its number.
     out_of_range: BTreeSet<(usize, u64)>,
+    time_fields: Vec<String>,
+    /// The times that devices have stated and that were not usable, by document.
+    replaced_times: HashMap<i64, i64>,
 }
 
 /// The topic and field of some new readings.
@@ -81,6 +87,7 @@ impl Evaluator {
         Self {
             limits,
             checked_id: alerts.checked_id.cast_signed(),
+            time_fields: state.time_fields(u64::MAX).to_vec(),
             ..Self::default()
         }
     }
@@ -107,6 +114,11 @@ impl Evaluator {
         }
         if has_limit {
             self.readings.push((position, reading));
+            if reading.time == row.received_at.cast_signed()
+                && let Some(time) = replaced_time(row, &self.time_fields)
+            {
+                self.replaced_times.insert(reading.id, time);
+            }
         }
     }
 
@@ -121,6 +133,7 @@ impl Evaluator {
         let Some(&(_, last)) = self.readings.last() else {
             return Ok(());
         };
+        let replaced_times = std::mem::take(&mut self.replaced_times);
         let mut candidates = self.take_candidates(tables, sources)?;
         let names: Vec<_> = candidates
             .iter()
@@ -155,11 +168,14 @@ impl Evaluator {
         let added_runs = alerts.added_runs;
         let mut runs = Vec::new();
         let mut streaks = Vec::new();
+        let mut uploads = Vec::new();
         checks.retain_mut(|check| {
             let stored = latest.get(&check.series.number).copied();
+            let upload = check.take_upload();
             let open = check.take_streaks();
             runs.extend(check.check_clock(stored, alerts));
             streaks.extend(check.streak(open));
+            uploads.extend(check.uploads(upload, &replaced_times));
             !check.clock.is_wrong
         });
         let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();
@@ -172,6 +188,7 @@ impl Evaluator {
             runs.extend(check.apply(lookup, alerts));
         }
         streak::apply_all(streaks, &mut runs, alerts);
+        uploads::apply_all(tables, uploads, &mut runs, alerts)?;
         tables.save_changes(runs, alerts, revision)?;
         tables.trim_runs(alerts, added_runs)
     }

@@ -204,7 +204,16 @@ impl Series<'_> {
                 let field = row.text(1)?;
                 definitions.retain(|own| !(own.selects_field(field) && own.selects_topic(topic)));
                 Ok(())
-            })
+            })?;
+            // An earlier series remains after the rules have excluded its field.
+            definitions.retain(|own| !own.is_field_excluded());
+            definitions.extend(
+                alerts
+                    .definitions()
+                    .filter(|own| own.is_field_excluded())
+                    .cloned(),
+            );
+            Ok(())
         })?;
         Ok(unmatched)
     }

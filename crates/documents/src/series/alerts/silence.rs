@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
 use super::renaming::Outcome;
-use super::run::{Run, Span};
+use super::run::Run;
+use super::span::Span;
 use super::state::AlertState;
 use super::succession::renamed_topics;
 use super::table::sql_list;

@@ -2,7 +2,8 @@
 
 use super::Check;
 use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS};
-use crate::series::alerts::run::{Run, Span};
+use crate::series::alerts::run::Run;
+use crate::series::alerts::span::Span;
 use crate::series::alerts::state::AlertState;
 use crate::series::alerts::table::NO_END;
 use crate::series::summary::Reading;
@@ -149,6 +150,8 @@ impl Check<'_> {
             let mut span = run.span;
             if span.last.id == last_id && span.end.is_some() {
                 span.end = has_open_run.then_some(span.last);
+                // Readings in range may have arrived between those with one time.
+                span.stop = None;
             } else if span.last.id < backlog.first_id
                 && let Some(start) = backlog.next_start
                 && span.includes(&Span::new(start))

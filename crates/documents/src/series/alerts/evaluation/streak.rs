@@ -8,7 +8,8 @@ use std::collections::HashSet;
 
 use super::{Candidate, Check};
 use crate::series::alerts::definition::Definition;
-use crate::series::alerts::run::{Run, Span};
+use crate::series::alerts::run::Run;
+use crate::series::alerts::span::Span;
 use crate::series::alerts::state::AlertState;
 use crate::series::summary::Reading;
 
