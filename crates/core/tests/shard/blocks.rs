@@ -110,6 +110,24 @@ fn many_small_backlogs_are_blocked_and_a_larger_burst_is_not() {
 }
 
 #[test]
+fn one_of_many_slow_queues_is_blocked_again_at_its_earlier_size() {
+    let mut world = world_with(&["small"], LOW_DISK);
+    for number in 0..10 {
+        let queue = number.to_string();
+        world.declare(&queue);
+        feed(&mut world, &queue, 2);
+        take(&mut world, &queue, 1);
+        feed(&mut world, &queue, 23);
+    }
+    assert_eq!(review(&mut world).blocked_count, 10);
+    take(&mut world, "0", 4);
+    feed(&mut world, "small", 3);
+    assert_eq!(review(&mut world).blocked_count, 9);
+    feed(&mut world, "0", 4);
+    assert_eq!(review(&mut world).blocked_count, 10);
+}
+
+#[test]
 fn after_a_restart_a_large_backlog_is_blocked_once_it_grows() {
     let mut world = world_with(&["large", "modest"], Pressure::default());
     feed(&mut world, "large", 130);

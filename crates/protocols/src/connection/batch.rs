@@ -184,10 +184,7 @@ impl<'a> LazyBatch<'a> {
         let connection = self.connection;
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection.id, pending)?;
-        if block.is_quota
-            || node.alarms.is_memory_near_limit()
-            || batch.may_finish_publish(connection.id)
-        {
+        if node.alarms.is_memory_near_limit() || batch.may_finish_publish(connection.id) {
             return None;
         }
         let bytes = connection.assembling_bytes.load(Ordering::Relaxed)

@@ -31,6 +31,8 @@ const WRITER_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     pub(super) pressure: Pressure,
+    /// What the last review knew of the node's blocked backlogs.
+    pub(super) known: Weights,
     /// At most one item for each queue, and one for the retained messages.
     pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
     pub(super) blocked_count: usize,
@@ -102,8 +104,11 @@ impl TrackedBacklog {
     ) -> bool {
         let growth = &self.growth;
         let is_blamed = |resource: &Resource| {
-            let weight = weights.blame(*resource, growth.is_drained, growth.weight(*resource));
-            pressure.get(*resource).blocks_weight(weight)
+            let own = growth.weight(*resource);
+            let weight = weights
+                .blame(*resource, growth.is_drained, own)
+                .max(weights.blame_for_blocked(*resource, growth.bytes(*resource)));
+            own > 0 && pressure.get(*resource).blocks_weight(weight)
         };
         Resource::ALL
             .into_iter()
@@ -279,7 +284,7 @@ impl Blocks {
         }
         tracked.update(measurement, self.database_bytes);
         tracked.growth.set_sharing_count(sharing_count);
-        if tracked.block_if_blamed(queues, id, self.pressure, &Weights::default()) {
+        if tracked.block_if_blamed(queues, id, self.pressure, &self.known) {
             self.blocked_count += 1;
         }
         tracked.block.is_some() || tracked.growth.is_growing()

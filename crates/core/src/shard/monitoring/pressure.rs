@@ -88,6 +88,15 @@ impl Pressure {
 pub struct Weights {
     drained: PerResource<WeightSum>,
     abandoned: PerResource<WeightSum>,
+    /// The blocked backlogs that are being drained. They resume one at a time, so their weights
+    /// never add up.
+    blocked: PerResource<SizeSum>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SizeSum {
+    bytes: u64,
+    count: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,6 +106,9 @@ struct WeightSum {
 }
 
 impl Weights {
+    /// From this number on, backlogs with slow consumers can use up the space although none is large.
+    pub const MANY_BACKLOGS: u64 = 8;
+
     pub(super) fn add(&mut self, resource: Resource, is_drained: bool, weight: u64) {
         let sums = if is_drained {
             &mut self.drained
@@ -106,6 +118,31 @@ impl Weights {
         let sum = sums.get_mut(resource);
         sum.total = sum.total.saturating_add(weight);
         sum.largest = sum.largest.max(weight);
+    }
+
+    pub(super) fn add_blocked(&mut self, resource: Resource, bytes: u64) {
+        let sum = self.blocked.get_mut(resource);
+        sum.bytes += bytes;
+        sum.count += 1;
+    }
+
+    /// Returns the part that still applies after a review has blocked the heaviest backlogs.
+    #[must_use]
+    pub fn only_blocked(&self) -> Self {
+        Self {
+            blocked: self.blocked,
+            ..Self::default()
+        }
+    }
+
+    /// A growing backlog that has half the average size of many blocked ones is blamed for them all.
+    pub(super) fn blame_for_blocked(&self, resource: Resource, bytes: u64) -> u64 {
+        let sum = self.blocked.get(resource);
+        if sum.count >= Self::MANY_BACKLOGS && bytes >= sum.bytes / sum.count / 2 {
+            sum.bytes
+        } else {
+            0
+        }
     }
 
     /// Returns the weight for which a backlog is blamed. Each of the heaviest is blamed for all.

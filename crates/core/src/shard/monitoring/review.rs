@@ -107,6 +107,7 @@ impl Shard {
         known: &Weights,
         measured: &mut Weights,
     ) -> bool {
+        self.monitoring.blocks.known = known.only_blocked();
         let mut remaining = self
             .monitoring
             .blocks
@@ -183,6 +184,12 @@ impl Shard {
         };
         if tracked.block_if_blamed(&self.queues.by_id, id, blocks.pressure, known) {
             blocks.blocked_count += 1;
+        }
+        if let Some(block) = &tracked.block
+            && block.cause == id
+            && tracked.growth.is_drained
+        {
+            measured.add_blocked(block.resource, tracked.growth.bytes(block.resource));
         }
         for resource in Resource::ALL {
             if tracked.block.is_none() && *blocks.pressure.get(resource) < Stage::Throttling {

@@ -1,4 +1,4 @@
-//! Finds and blocks large abandoned backlogs before they receive another message (ADR 0022).
+//! Finds and blocks large backlogs before they receive another message (ADR 0022).
 //!
 //! A backlog is normally blamed only once it has grown. With many backlogs, one more message for
 //! each of them can use up the remaining disk space.
@@ -12,10 +12,10 @@ use super::pressure::Resource;
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
 impl Shard {
-    /// Returns the large backlogs that nothing drains, with their disk space, among the
+    /// Returns the large backlogs that are being drained or are not, with their disk space, among the
     /// [`QUEUES_PER_SCAN`] slots from `start`. Returns `None` past the last slot.
     #[doc(hidden)]
-    pub fn abandoned_backlogs(&self, start: usize) -> Option<Vec<(QueueId, u64)>> {
+    pub fn large_backlogs(&self, start: usize, are_drained: bool) -> Option<Vec<(QueueId, u64)>> {
         let queues = &self.queues.by_id;
         let resident = queues
             .values_in_slots(start, QUEUES_PER_SCAN)?
@@ -27,9 +27,11 @@ impl Shard {
         for id in resident.chain(dormant) {
             let measurement = Measurement::of(queues, id);
             let tracked = self.monitoring.blocks.tracked.get(&BacklogId::Queue(id));
-            let is_drained = id.is_backlog() || tracked.is_some_and(|own| own.growth.is_drained);
-            if !is_drained
-                && measurement.accumulates()
+            let is_drained =
+                measurement.has_consumer || tracked.is_some_and(|own| own.growth.is_drained);
+            if is_drained == are_drained
+                && !id.is_backlog()
+                && !measurement.is_at_limit
                 && measurement.disk_bytes > IGNORED_GROWTH_BYTES
             {
                 backlogs.push((id, measurement.disk_bytes));

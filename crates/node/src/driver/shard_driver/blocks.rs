@@ -102,11 +102,11 @@ impl ShardDriver {
         slice_count
     }
 
-    /// See [`Shard::abandoned_backlogs`].
-    pub(crate) fn abandoned_backlogs(&self) -> impl Iterator<Item = (QueueId, u64)> {
+    /// See [`Shard::large_backlogs`].
+    pub(crate) fn large_backlogs(&self, are_drained: bool) -> impl Iterator<Item = (QueueId, u64)> {
         (0..)
             .step_by(QUEUES_PER_SCAN)
-            .map_while(|start| self.inspect(|shard| shard.abandoned_backlogs(start)))
+            .map_while(move |start| self.inspect(|shard| shard.large_backlogs(start, are_drained)))
             .flatten()
     }
 

@@ -15,7 +15,7 @@ use crate::driver::shard_driver::{InstanceId, ShardDriver};
 
 /// A review that takes more slices than this makes the monitor skip checks in proportion.
 const SLICES_PER_CHECK: usize = 40;
-/// The least time between two searches of all queues for abandoned backlogs.
+/// The least time between two searches of all queues for large backlogs.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The end of blocking is logged after this time, because a backlog with a slow consumer is blocked
 /// again and again.
@@ -27,6 +27,8 @@ const LOGGED_MAX: usize = 10;
 pub(super) struct BacklogMonitor {
     checks_to_skip: usize,
     surveyed_at: Option<Instant>,
+    /// The blocked backlogs of the last review.
+    known: Weights,
     /// The sum of the shards' counts of ended blocks.
     unblock_count: u64,
     periods: BTreeMap<InstanceId, BlockingPeriod>,
@@ -52,16 +54,27 @@ pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
 /// Applies the pressure to shards, and blocks their larger abandoned backlogs if those together
 /// exceed the disk's headroom. Call it when shards start, because blocks are not stored.
 pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
+    block_larger(node, shards, false);
+}
+
+fn block_larger(
+    node: &Node,
+    shards: impl IntoIterator<Item = Arc<ShardDriver>>,
+    are_drained: bool,
+) {
     let mut surveys = Vec::new();
     let mut total_bytes = 0;
     let mut count = 0;
     for shard in shards {
         if let Stage::Blocking { headroom_bytes } = apply_pressure(node, &shard).disk {
-            let backlogs: Vec<_> = shard.abandoned_backlogs().collect();
+            let backlogs: Vec<_> = shard.large_backlogs(are_drained).collect();
             total_bytes += backlogs.iter().map(|(_, bytes)| bytes).sum::<u64>();
             count += backlogs.len() as u64;
             surveys.push((shard, headroom_bytes, backlogs));
         }
+    }
+    if are_drained && count < Weights::MANY_BACKLOGS {
+        return;
     }
     for (shard, headroom_bytes, backlogs) in surveys {
         for (queue, bytes) in backlogs {
@@ -106,8 +119,9 @@ impl BacklogMonitor {
             let mut weights = Weights::default();
             let mut slice_count = 0;
             for (shard, _) in &reviewed {
-                slice_count += shard.review_backlogs(&Weights::default(), &mut weights);
+                slice_count += shard.review_backlogs(&self.known, &mut weights);
             }
+            self.known = weights.only_blocked();
             self.checks_to_skip = slice_count / SLICES_PER_CHECK;
 
             let has_many_causes = reviewed.iter().any(|(_, pressure)| {
@@ -118,7 +132,9 @@ impl BacklogMonitor {
                     .surveyed_at
                     .is_none_or(|time| time.elapsed() >= SURVEY_INTERVAL)
             {
-                block_abandoned(node, node.shards.all());
+                for are_drained in [false, true] {
+                    block_larger(node, node.shards.all(), are_drained);
+                }
                 self.surveyed_at = Some(Instant::now());
             }
 
