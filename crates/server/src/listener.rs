@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +13,11 @@ use menzil_base::transport::Stream;
 use menzil_node::driver::Node;
 use menzil_protocols::preamble::Preamble;
 use menzil_protocols::{Incoming, Service};
+use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
+
+/// The open files that are reserved for journal segments and the server's own sockets.
+pub(crate) const RESERVED_FILES: u64 = 128;
 
 /// Where the connections of one listener go.
 pub(crate) struct Acceptor {
@@ -53,6 +58,9 @@ impl Acceptor {
 
     /// Sets up an accepted socket and runs its preamble, before it is dispatched.
     fn prepare(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
+        if self.takes_reserved_file(&stream) {
+            return self.count_refusal();
+        }
         // Output is already batched, so Nagle's algorithm would only delay it.
         if let Err(error) = stream.set_nodelay(true) {
             log::debug(
@@ -76,22 +84,38 @@ impl Acceptor {
         });
     }
 
+    /// Whether a socket has one of the last file descriptors, which the journal needs. The system
+    /// assigns the lowest free number. HTTP may use half of them, so that the node can be managed.
+    fn takes_reserved_file(&self, stream: &TcpStream) -> bool {
+        let Some(limit) = getrlimit(Resource::Nofile).current else {
+            return false;
+        };
+        let mut reserved = (limit / 10).min(RESERVED_FILES);
+        if self.http.is_some() {
+            reserved /= 2;
+        }
+        u64::from(stream.as_raw_fd().cast_unsigned()) >= limit - reserved
+    }
+
+    /// The counter of accepted connections counts TCP accepts, so it includes the refused ones.
+    fn count_refusal(&self) {
+        self.node
+            .connections_accepted
+            .fetch_add(1, Ordering::Relaxed);
+        self.node
+            .connections_refused
+            .fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Passes a connection to the HTTP service if the listener has one, and otherwise to its
     /// messaging protocol.
     fn dispatch(self: &Arc<Self>, stream: Stream, peer: SocketAddr) {
         let Some(http) = self.http.clone() else {
             return self.start_messaging(stream, peer, &mut []);
         };
-        // Each HTTP connection occupies one of a limited number of slots. The counter of accepted
-        // connections counts TCP accepts, so it includes those that are refused for lack of a slot.
+        // Each HTTP connection occupies one of a limited number of slots.
         let Some(slot) = http.reserve_slot(peer.ip()) else {
-            self.node
-                .connections_accepted
-                .fetch_add(1, Ordering::Relaxed);
-            self.node
-                .connections_refused
-                .fetch_add(1, Ordering::Relaxed);
-            return;
+            return self.count_refusal();
         };
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {

@@ -482,20 +482,17 @@ fn raise_file_limit(connections_max: usize) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    let needed = connections_max as u64 + RESERVED_FILES;
+    let needed = connections_max as u64 + crate::listener::RESERVED_FILES;
     if let Some(allowed) = allowed
         && allowed < needed
     {
         log::warn(
-            "the open file limit is too low for connections_max, so excess connections will wait: \
+            "the open file limit is too low for connections_max, so excess connections are refused: \
              raise it with `ulimit -n` or LimitNOFILE",
             &[("allowed", &allowed), ("needed", &needed)],
         );
     }
 }
-
-/// The open files that are reserved for journal segments and the server's own sockets.
-const RESERVED_FILES: u64 = 128;
 
 /// Performs an orderly stop. A second stop signal abandons it.
 async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Signals) {
