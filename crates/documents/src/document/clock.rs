@@ -41,13 +41,17 @@ impl From<NamedZone> for String {
 }
 
 impl DeviceClock {
-    /// Reads a time. The error is the text for the document's field `_time_error`.
-    pub(crate) fn read(&self, leaf: Leaf<'_>, received_at: u64) -> Result<i64, &'static str> {
-        let time = match (leaf, &self.zone) {
+    /// Reads a time, whether or not it can be right.
+    pub(crate) fn parse(&self, leaf: Leaf<'_>, received_at: u64) -> Option<i64> {
+        match (leaf, &self.zone) {
             (Leaf::Text(text), Some(named)) => parse_local(text, &named.zone, received_at),
             _ => leaf.to_time_ms(),
-        };
-        let time = time.ok_or("unreadable")?;
+        }
+    }
+
+    /// Reads a time. The error is the text for the document's field `_time_error`.
+    pub(crate) fn read(&self, leaf: Leaf<'_>, received_at: u64) -> Result<i64, &'static str> {
+        let time = self.parse(leaf, received_at).ok_or("unreadable")?;
         let lateness_seconds = received_at.saturating_sub(time.cast_unsigned()) / 1000;
         let is_late = self.lateness_seconds_max.map(|max| lateness_seconds > max);
         // A rule for historical readings can allow the year 2000.

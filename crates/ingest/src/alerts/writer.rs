@@ -203,6 +203,14 @@ impl AlertWriter {
         };
         if self.next_review.is_none_or(|next| began >= next + delay) {
             coverage.to = coverage.to.min(oldest_waiting_arrival(target));
+            // Messages from before an interruption show by their arrivals that the broker was running.
+            let pause = coverage.to - (cursor.last_id / 1000).cast_signed();
+            if coverage.to < coverage.from
+                && shortest_silence.is_some_and(|length| pause.abs() < length / 2)
+                && let Some(from) = self.state.as_ref().and_then(AlertState::covered_from)
+            {
+                coverage.from = from;
+            }
             let now = target.now_ms().cast_signed();
             let (state, due) =
                 target
@@ -224,9 +232,14 @@ impl AlertWriter {
         Ok(())
     }
 
-    /// Ends the pause before the next review if a silence can be due by a time, and returns whether it did.
+    /// Ends the pause before the next review if a silence can be due by a time, or if an interruption
+    /// has followed it. Returns whether it did.
     pub(crate) fn schedule_if_due(&mut self, time: i64) -> bool {
-        let is_due = self.silence_due <= time;
+        let is_due = self.silence_due <= time
+            || self
+                .availability
+                .coverage
+                .is_some_and(|coverage| time < coverage.from);
         if is_due {
             self.next_review = None;
         }

@@ -430,6 +430,14 @@ def test_a_backlog_with_replaced_times_keeps_its_excursion(node, first):
     assert (one["start"] - first, one["end"] - first, one["peak"]) == (3 * MINUTE, 12 * MINUTE, 15)
 
 
+def test_replaced_times_may_be_uneven_and_local(node):
+    own = start(node, max_lateness_seconds=60, timezone="+03:00")
+    for clock, celsius in [("03:00", 14), ("03:01", 14), ("03:02", 14), ("04:00", 14), ("04:02", 4)]:
+        send(own, [reading("van", f"2000-01-01T{clock}:00", celsius)])
+    [one] = own.api().get(f"{AT}/excursions")["excursions"]
+    assert (one["start"], one["end"] - one["start"]) == (946_684_800_000, 62 * MINUTE)
+
+
 def test_a_rule_that_leaves_out_the_field_of_another_rules_alert_is_a_finding(node):
     own = start(node)
     send(own, by_minute("a", [4] * 100))

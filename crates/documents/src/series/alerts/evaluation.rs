@@ -20,6 +20,7 @@ use super::state::AlertState;
 use super::upload::replaced_time;
 use crate::Error;
 use crate::document::Row;
+use crate::series::reading_rule::ReadingRule;
 use crate::series::state::State;
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
@@ -39,6 +40,7 @@ pub(in crate::series) struct Evaluator {
     readings: Vec<(usize, Reading)>,
     /// The positions of the series that have a reading beyond a limit, each with its number.
     out_of_range: BTreeSet<(usize, u64)>,
+    rules: Vec<ReadingRule>,
     time_fields: Vec<String>,
     /// The times that devices have stated and that were not usable, by document.
     replaced_times: HashMap<i64, i64>,
@@ -87,6 +89,12 @@ impl Evaluator {
         Self {
             limits,
             checked_id: alerts.checked_id.cast_signed(),
+            rules: state
+                .details
+                .rules
+                .rules_of(u64::MAX)
+                .unwrap_or_default()
+                .to_vec(),
             time_fields: state.time_fields(u64::MAX).to_vec(),
             ..Self::default()
         }
@@ -115,7 +123,7 @@ impl Evaluator {
         if has_limit {
             self.readings.push((position, reading));
             if reading.time == row.received_at.cast_signed()
-                && let Some(time) = replaced_time(row, &self.time_fields)
+                && let Some(time) = replaced_time(row, &self.rules, &self.time_fields)
             {
                 self.replaced_times.insert(reading.id, time);
             }

@@ -64,8 +64,7 @@ impl Span {
     /// Whether a reading is sorted after the run only because its time is in the future.
     fn was_measured_after(&self, reading: Reading) -> bool {
         let is_ahead = reading.time > reading.capped_time();
-        reading.is_misplaced_after(self.last)
-            || (is_ahead && reading.time < self.first.time && self.first.time < self.last.time)
+        reading.is_misplaced_after(self.last) || (is_ahead && reading.time < self.first.time)
     }
 
     /// Appends a reading that is out of range. `is_successor` says whether it directly follows `last`.

@@ -70,6 +70,11 @@ impl AlertVersion {
 }
 
 impl AlertState {
+    /// Returns the start of the last recorded time in which the broker accepted readings, if any.
+    pub fn covered_from(&self) -> Option<i64> {
+        Some(self.uptime.coverage.from).filter(|from| *from > 0)
+    }
+
     /// Returns the definitions in effect.
     pub fn definitions(&self) -> impl Iterator<Item = &Definition> {
         self.definitions.iter().map(|(_, definition)| definition)

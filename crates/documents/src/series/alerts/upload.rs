@@ -3,22 +3,28 @@
 //! An *upload* is a set of readings out of range, between whose stated times no reading in range has
 //! arrived since the first of them. It needs no stored readings, and the clock's offset is irrelevant.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::definition::Condition;
 use super::span::Span;
 use crate::document::{Row, leaves};
+use crate::series::reading_rule::ReadingRule;
 use crate::series::summary::Reading;
 
 /// An upload is over after this time without a reading out of range.
 pub(super) const PAUSE_MS_MAX: i64 = 3_600_000;
 /// Stated times that are further apart belong to different uploads.
 const GAP_MS_MAX: i64 = 86_400_000;
-/// An earlier time can be milliseconds since a boot that were read as seconds, so its gap is shorter.
+/// An earlier time can be milliseconds since a boot that were read as seconds.
 const YEAR_2000: i64 = 946_684_800_000;
-const UPTIME_GAP_MS_MAX: i64 = 600_000;
+/// In such times, a gap that is longer than this is taken for a thousandth of its length.
+const UPTIME_GAP_MS_MAX: i64 = 3_600_000;
+/// The stated times that are compared: those from the year 1900 to the year 9999.
+const TIMES: Range<i64> = -2_208_988_800_000..253_370_764_800_000;
 /// This many evenly spaced readings count even if stored readings in range lie between them.
-const REGULAR_COUNT_MIN: u32 = 10;
+const REGULAR_COUNT_MIN: i64 = 10;
 /// Readings that are still arriving fire by their series' own run within this time.
 const GRACE_MS: i64 = 60_000;
 
@@ -31,11 +37,15 @@ pub(super) struct Upload {
     before: Option<i64>,
     first_id: i64,
     pub(super) newest: Reading,
-    count: u32,
-    /// The two largest amounts by which a reading has widened the span.
-    gaps: [i64; 2],
-    /// The distance between the first two readings, for as long as all others keep it.
-    interval: Option<i64>,
+    /// Whether the series has `newest` in the order of arrival.
+    is_newest_doubtful: bool,
+    /// The last distance between two times, and the number of readings that have kept it.
+    interval: i64,
+    regular_count: i64,
+    /// The longest time that enough evenly spaced readings span.
+    regular_ms: i64,
+    /// The part of the span that is taken for corrections of the clock.
+    stepped_ms: i64,
     /// Whether a reading in range has arrived since the first reading.
     is_interrupted: bool,
     /// Whether the series has any of the readings in the order of arrival.
@@ -54,33 +64,39 @@ pub(super) enum Report {
 }
 
 impl Upload {
-    pub(super) fn new(first: Reading) -> Self {
+    pub(super) fn new(first: Reading, is_doubtful: bool) -> Self {
         Self {
             span: Span::new(first),
             before: None,
             first_id: first.id,
             newest: first,
-            count: 1,
-            gaps: [0; 2],
-            interval: None,
+            is_newest_doubtful: is_doubtful,
+            interval: 0,
+            regular_count: 1,
+            regular_ms: 0,
+            stepped_ms: 0,
             is_interrupted: false,
-            is_doubtful: false,
+            is_doubtful,
             report: Report::None,
         }
     }
 
     /// Adds a reading out of range, unless it begins another upload.
-    pub(super) fn try_extend(&mut self, reading: Reading, condition: Condition) -> bool {
+    pub(super) fn try_extend(
+        &mut self,
+        reading: Reading,
+        is_doubtful: bool,
+        condition: Condition,
+    ) -> bool {
         let span = &mut self.span;
         let time = reading.time;
         let gap = (span.first.time - time).max(time - span.last.time);
-        let gap_max = if time < YEAR_2000 {
-            UPTIME_GAP_MS_MAX
-        } else {
-            GAP_MS_MAX
-        };
-        if gap > gap_max
-            || (reading.id - self.newest.id) / 1000 > PAUSE_MS_MAX
+        let pause_ms = (reading.id - self.newest.id) / 1000;
+        let is_uptime = time < YEAR_2000
+            && (gap > UPTIME_GAP_MS_MAX || (gap / 1000 - pause_ms).abs() < pause_ms / 16);
+        if gap > GAP_MS_MAX
+            || is_uptime
+            || pause_ms > PAUSE_MS_MAX
             || self.before.is_some_and(|before| time <= before)
             || span.end.is_some_and(|end| time >= end.time)
         {
@@ -93,24 +109,37 @@ impl Upload {
         }
         if condition.is_beyond(reading.value, span.peak.value) {
             span.peak = reading;
+            if self.report == Report::Covered {
+                self.report = Report::None;
+            }
         }
-        let [largest, second] = self.gaps;
-        self.gaps = if gap < 0 {
-            // The reading may lie in the largest gap.
-            [second; 2]
-        } else {
-            [largest.max(gap), second.max(largest.min(gap))]
-        };
-        let step = time - self.newest.time;
-        self.interval = match self.count {
-            1 => Some(step),
-            _ => self
-                .interval
-                .filter(|first| (step - first).abs() < first.abs() / 2),
-        };
+        if is_doubtful != self.is_newest_doubtful && gap > 3 * self.interval.abs() {
+            self.stepped_ms += gap;
+        } else if gap < 0 {
+            // The reading may lie in what seemed to be a step.
+            self.stepped_ms = (self.stepped_ms - self.interval.abs().min(-gap)).max(0);
+        }
+        self.record_interval(time - self.newest.time);
         self.newest = reading;
-        self.count = self.count.saturating_add(1);
+        self.is_newest_doubtful = is_doubtful;
+        self.is_doubtful |= is_doubtful;
         true
+    }
+
+    fn record_interval(&mut self, interval: i64) {
+        if interval == 0 {
+            return;
+        }
+        if (interval - self.interval).abs() >= self.interval.abs() / 2 {
+            self.interval = interval;
+            self.regular_count = 1;
+        }
+        self.regular_count += 1;
+        if self.regular_count >= REGULAR_COUNT_MIN {
+            self.regular_ms = self
+                .regular_ms
+                .max((self.regular_count - 1) * self.interval.abs());
+        }
     }
 
     /// Records a reading in range. One within the span keeps it from growing in both directions.
@@ -127,23 +156,22 @@ impl Upload {
 
     /// Whether it must be reported, unless another excursion covers it.
     pub(super) fn is_excursion(&self, for_seconds: u64) -> bool {
-        let is_regular = self.interval.is_some() && self.count >= REGULAR_COUNT_MIN;
-        let mut duration = self.span.last.time - self.span.first.time;
-        let [largest, second] = self.gaps;
-        // A single long gap is a step of the clock, or leads to a current reading.
-        if (self.count > 2 || !self.is_interrupted) && largest > 3 * second {
-            duration -= largest;
+        let span_ms = self.span.last.time - self.span.first.time;
+        let mut duration = span_ms.min(self.regular_ms);
+        if self.is_doubtful {
+            duration = duration.max(span_ms - self.stepped_ms);
         }
         if !self.is_interrupted {
             duration -= GRACE_MS;
         }
-        (self.is_doubtful || is_regular)
-            && duration > 0
-            && duration / 1000 >= for_seconds.cast_signed()
+        duration > 0 && duration / 1000 >= for_seconds.cast_signed()
     }
 
-    /// Whether another run has readings with these times or from these arrivals.
-    pub(super) fn overlaps(&self, other: &Span) -> bool {
+    /// Whether another run reaches this peak, and has readings with these times or from these arrivals.
+    pub(super) fn is_covered_by(&self, other: &Span, condition: Condition) -> bool {
+        if condition.is_beyond(self.span.peak.value, other.peak.value) {
+            return false;
+        }
         let ids = || other.readings_out_of_range().map(|reading| reading.id);
         (ids().any(|id| id >= self.first_id) && ids().any(|id| id <= self.newest.id))
             || (other.first.time <= self.span.last.time && other.last.time >= self.span.first.time)
@@ -161,15 +189,22 @@ impl Upload {
 }
 
 /// Returns the time in a document's payload, if the arrival time has replaced it.
-pub(super) fn replaced_time(row: &Row, time_fields: &[String]) -> Option<i64> {
+pub(super) fn replaced_time(
+    row: &Row,
+    rules: &[ReadingRule],
+    time_fields: &[String],
+) -> Option<i64> {
     if time_fields.is_empty() || !row.doc.contains("\"_time_error\"") {
         return None;
     }
+    let clock = ReadingRule::find(rules, row)
+        .map(|rule| rule.clock.clone())
+        .unwrap_or_default();
     let mut time = None;
     leaves::for_each_leaf(&row.doc, &mut String::new(), &mut |path, leaf| {
         if time_fields.iter().any(|field| field == path) {
-            time = time.max(leaf.to_time_ms());
+            time = time.max(clock.parse(leaf, row.received_at));
         }
     });
-    time
+    time.filter(|time| TIMES.contains(time))
 }

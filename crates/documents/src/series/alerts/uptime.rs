@@ -21,7 +21,7 @@ const STORE_INTERVAL_MS_MIN: i64 = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Uptime {
     /// The latest coverage. It can have lasted longer, which makes an interruption seem longer.
-    coverage: Coverage,
+    pub(super) coverage: Coverage,
     /// The numbers of the definitions whose measurement began before it, each with that time.
     starts: Vec<(u64, i64)>,
     /// The start and the end of the latest interruptions that can suspend a measurement.

@@ -63,9 +63,10 @@ impl<'a> Check<'a> {
                 }
                 continue;
             }
-            finished.extend(last.take_if(|upload| !upload.try_extend(reading, condition)));
-            last.get_or_insert_with(|| Upload::new(reading)).is_doubtful |=
-                self.clock.is_wrong || reading.time != sorted_time;
+            let is_doubtful = self.clock.is_wrong || reading.time != sorted_time;
+            finished
+                .extend(last.take_if(|upload| !upload.try_extend(reading, is_doubtful, condition)));
+            last.get_or_insert_with(|| Upload::new(reading, is_doubtful));
         }
         let matters =
             |upload: &Upload| upload.report != Report::None || upload.is_excursion(for_seconds);
@@ -165,7 +166,10 @@ impl Uploads<'_> {
                 .remove(&id)
                 .filter(|run| run.definition == self.number);
         }
-        if others.iter().any(|span| upload.overlaps(span)) {
+        if others
+            .iter()
+            .any(|span| upload.is_covered_by(span, self.definition.condition))
+        {
             upload.report = Report::Covered;
         }
         if upload.report == Report::Covered || !upload.is_excursion(self.definition.for_seconds) {
