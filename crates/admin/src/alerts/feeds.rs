@@ -277,14 +277,19 @@ impl FeedState {
         }
     }
 
-    /// Puts a withheld start before its end, if the silence is over.
+    /// Puts a withheld start before its end, if the silence is over or began after that end.
     fn restore_starts(&mut self, silences: &Silences) {
         if self.withheld.is_empty() {
             return;
         }
         for outbox in self.outboxes.values_mut() {
             for (position, alert) in std::mem::take(&mut outbox.queue) {
-                if silences.until(&alert.key).is_none()
+                let detected_ms = self
+                    .detected_ms
+                    .range(..=position)
+                    .next_back()
+                    .map_or(u64::MAX, |(_, time_ms)| *time_ms);
+                if !silences.began_before(&alert.key, detected_ms)
                     && self.withheld.remove(&alert.key).is_some()
                     && !alert.is_firing()
                 {

@@ -41,6 +41,9 @@ struct KeyLosses {
     /// The shard's count of dropped messages at the previous sample.
     dropped: u64,
     burst: EventBurst,
+    /// Whether an earlier examination has seen the burst.
+    is_known: bool,
+    is_routable: bool,
     /// The exchange's number of bindings at the last search for the nearest binding, and the result
     /// of that search. The search is expensive, so it is repeated only when the number changes.
     nearest: Option<(usize, Option<NearestBinding>)>,
@@ -89,7 +92,7 @@ impl UnroutableCheck {
 }
 
 /// Updates the losses of an exchange's routing keys from their previous state in `previous`. A loss
-/// ends if its key can now be routed.
+/// ends if its key can now be routed, but is reported at least once.
 fn observe(
     host: &Host<'_>,
     exchange: &UnroutableExchange,
@@ -106,6 +109,7 @@ fn observe(
             losses.dropped = 0;
         }
         let dropped = update_counter(&mut losses.dropped, sample.counts.dropped);
+        losses.is_known = !losses.burst.is_over();
         losses.burst.observe(dropped, host.now, REPORTED_SECONDS);
         keys.insert(sample.key.clone(), losses);
     }
@@ -118,7 +122,8 @@ fn observe(
                 let targets = paths::routing_targets(shard.topology(), &exchange.exchange, key);
                 // `stores` are the internal queues in which exchanges retain messages for replay. A
                 // message that reaches one is not lost.
-                if !(targets.queues().is_empty() && targets.stores().is_empty()) {
+                losses.is_routable = !(targets.queues().is_empty() && targets.stores().is_empty());
+                if losses.is_routable && losses.is_known {
                     losses.burst = EventBurst::default();
                 }
             }
@@ -141,6 +146,9 @@ fn describe(
     losses: &mut KeyLosses,
     unlisted_keys: u64,
 ) -> Option<Finding> {
+    if losses.is_routable {
+        return Some(describe_ended(exchange, key, losses));
+    }
     let (kind, binding_count, alternate) = host.shard.inspect(|shard| {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes())?;
@@ -189,6 +197,21 @@ fn describe(
     // A fanout exchange without bindings gets only a warning, because a broadcast may have no
     // subscribers for a while.
     Some(finding.serious_if(kind != ExchangeKind::Fanout || binding_count > 0))
+}
+
+fn describe_ended(exchange: &Name, key: &Name, losses: &KeyLosses) -> Finding {
+    let text = format!(
+        "Exchange {} dropped {} with routing key {} before that key reached a queue.",
+        quoted(exchange_name(exchange)),
+        format_count(losses.burst.count, "message"),
+        quoted(key),
+    );
+    let fix = "Declare the queue and its binding before the publisher starts.";
+    let finding = Finding {
+        routing_key: Some(menzil_model::text_of(key.as_bytes())),
+        ..Finding::for_exchange(Kind::SilentLoss, exchange, text, fix.to_owned())
+    };
+    finding.serious_if(false)
 }
 
 fn describe_cause(

@@ -62,6 +62,13 @@ pub struct MoveState {
     pub transient_losses: Mutex<BTreeMap<Name, u64>>,
 }
 
+/// Runs the [`DepartureHook`].
+pub(crate) fn announce_departure(node: &Node, shard: &ShardDriver) {
+    if let Some(hook) = node.moves.departure_hook.get() {
+        hook(node, shard);
+    }
+}
+
 /// The messages that the old leader knows to be lost in one move.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct CountedLoss {

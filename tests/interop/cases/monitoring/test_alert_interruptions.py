@@ -1,7 +1,10 @@
 """Alerts reach `alert_url` although a stop, a move, a silence or a broken route comes in between."""
 
+import contextlib
 import itertools
+import resource
 
+import pytest
 from cluster import Cluster
 from management import path
 from mqtt_node import node  # noqa: F401
@@ -30,6 +33,26 @@ def test_a_loss_just_before_a_stop_is_sent(node, receiver):
     broker.stop()
     broker.start()
     receiver.wait(key)
+
+
+def test_a_loss_just_before_its_binding_is_sent(node, receiver):
+    broker = node(alert_url=receiver.url)
+    api = broker.api()
+    api.put("queues/%2F/late", {})
+    key = drop_a_message(broker, "amq.direct")
+    api.post("bindings/%2F/e/amq.direct/q/late", {"routing_key": "unbound"})
+    receiver.wait(key)
+
+
+def test_connections_leave_files_for_the_journal_and_for_alerts(node, receiver):
+    broker = node(alert_url=receiver.url)
+    resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (300, 300))
+    with contextlib.ExitStack() as stack:
+        with pytest.raises((rawamqp.Closed, OSError)):
+            for _ in range(300):
+                stack.callback(rawamqp.Conn.open(f"{broker.host}:{broker.port}").abort)
+        until(lambda: any(alert["object"] == "file_descriptors" for alert in receiver.alerts()), pause=0.2)
+        broker.api().put("queues/%2F/durable", {"durable": True})
 
 
 def test_a_loss_just_before_a_move_is_sent(receiver):

@@ -33,7 +33,7 @@ use super::{
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
-use crate::driver::move_state::{Handoff, ShardState};
+use crate::driver::move_state::{Handoff, ShardState, announce_departure};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
 use crate::monitoring::system_events::flush_presence;
 
@@ -711,12 +711,6 @@ impl Move {
         let node = Arc::clone(&self.node);
         let shard = Arc::clone(&self.shard);
         spawn_blocking(move || work(&node, &shard)).await.ok()
-    }
-}
-
-fn announce_departure(node: &Node, shard: &ShardDriver) {
-    if let Some(hook) = node.moves.departure_hook.get() {
-        hook(node, shard);
     }
 }
 

@@ -245,6 +245,7 @@ fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
             "no longer leading a virtual host",
             &[("virtual_host", &driver.name)],
         );
+        crate::driver::move_state::announce_departure(node, &driver);
         node.shards.demote(node, &driver);
     }
 }
