@@ -156,6 +156,14 @@ def test_large_messages_that_have_begun_wait_for_a_new_block(node):
     assert [reader.expect(1, "basic.deliver").body for _ in range(count + 3)].count(body) == 2
 
 
+def test_a_quota_spares_a_temporary_queue_while_it_is_short(node):
+    culprit, worker = node.amqp("jobs", confirms=True), node.amqp(confirms=True)
+    worker.call(1, "queue.declare", queue="control", exclusive=True)
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
+    flood(culprit, "", "jobs")
+    assert flood(worker, "", "control")[1] == 2
+
+
 def test_an_offline_session_is_blocked_until_it_is_deleted(node):
     device = node.mqtt("device", clean=False)
     device.subscribe(("t", 1))

@@ -2,15 +2,20 @@
 
 use std::cmp::Reverse;
 
+use menzil_model::QueueId;
+
 use super::backlog::{BacklogId, BacklogName, Measurement, message_bytes};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
-use crate::queue::Queue;
+use crate::queue::{Queue, QueueRole};
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
 const BACKLOGS_PER_SLICE: usize = 250;
 /// The number of blocked backlogs that a review names.
 const NAMED_MAX: usize = 10;
+/// A reached quota spares temporary queues below this size, until it is exceeded by the next amount.
+const SPARED_QUEUE_BYTES_MAX: u64 = 256 << 10;
+const SPARED_BYTES_MAX: u64 = 16 << 20;
 
 /// A backlog into which publishing is blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +88,20 @@ impl Shard {
     #[inline]
     pub fn has_blocks(&self) -> bool {
         self.monitoring.has_blocks()
+    }
+
+    /// Whether a queue is short and temporary. Workers such as Celery's stop consuming while they
+    /// cannot publish to their control queues, which would keep the quota from being freed.
+    pub(crate) fn is_spared_by_quota(&self, id: QueueId) -> bool {
+        let queues = &self.queues.by_id;
+        let quota = self.monitoring.blocks.quota.as_ref();
+        quota.is_some_and(|(quota, _)| quota.excess_bytes() < SPARED_BYTES_MAX)
+            && queues.dormant(id).is_none()
+            && queues.get(&id).is_some_and(|queue| {
+                matches!(queue.role, QueueRole::Classic)
+                    && (queue.definition.exclusive || queue.definition.auto_delete)
+            })
+            && Measurement::of(queues, id).message_bytes < SPARED_QUEUE_BYTES_MAX
     }
 
     /// Returns the number of blocks that have ended.

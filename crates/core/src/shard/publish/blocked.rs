@@ -156,14 +156,19 @@ impl Shard {
         self.find_routed_block(targets, &keys, &properties, has_body)
     }
 
-    /// Returns the block of the first blocked target or, if there is any target, that of the quota.
+    /// Returns the block of the first blocked target or, unless it spares them all, that of the quota.
     pub(crate) fn find_block_among(
         &self,
         targets: impl Iterator<Item = QueueId>,
     ) -> Option<PublishBlock> {
-        let mut targets = targets.peekable();
-        targets.peek()?;
-        self.backlog_or_quota_block(targets.find_map(|id| self.monitoring.queue_block(id)))
+        let mut counts_for_quota = false;
+        for id in targets {
+            if let Some(block) = self.monitoring.queue_block(id) {
+                return self.backlog_or_quota_block(Some(block));
+            }
+            counts_for_quota = counts_for_quota || !self.is_spared_by_quota(id);
+        }
+        counts_for_quota.then(|| self.backlog_or_quota_block(None))?
     }
 
     pub(crate) fn backlog_or_quota_block(
