@@ -2,6 +2,7 @@
 //!
 //! Invariant: no name in that text can mention a user, hide a link or begin a line.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -48,7 +49,7 @@ fn text(alerts: &[Alert]) -> String {
     if let [alert] = shown.as_slice() {
         return line(alert);
     }
-    // Rare alerts come first, so that a storm does not hide them.
+    // Rare and long alerts come first, so that a storm does not hide them.
     let mut counts = BTreeMap::<_, usize>::new();
     let mut repeats = BTreeMap::<_, usize>::new();
     for &alert in &shown {
@@ -64,6 +65,7 @@ fn text(alerts: &[Alert]) -> String {
             !alert.is_firing(),
             alert.severity,
             repeats.get(&alert.key).copied(),
+            Reverse(alert.ended.map(|ended| ended.saturating_sub(alert.since))),
         )
     });
     let total = shown.len() as u64;

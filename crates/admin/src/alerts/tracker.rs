@@ -88,7 +88,7 @@ impl Tracker {
         }
         let news = is_news.then(|| alert.clone());
         let has_unsent_end = self.entries.get(&alert.key).is_some_and(|old| {
-            old.has_unsent_end || (!old.alert.is_firing() && old.delivered == Some(Status::Firing))
+            old.has_unsent_end || (!old.alert.is_firing() && !old.is_finished())
         });
         let entry = Entry {
             alert,
@@ -171,7 +171,8 @@ impl Tracker {
                 continue;
             }
             if entry.delivered.is_none()
-                && !silences.began_before(&alert.key, alert.ended.unwrap_or(u64::MAX))
+                && (entry.has_unsent_end
+                    || !silences.began_before(&alert.key, alert.ended.unwrap_or(u64::MAX)))
             {
                 pending.push(Alert {
                     status: Status::Firing,

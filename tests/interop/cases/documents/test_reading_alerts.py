@@ -430,6 +430,13 @@ def test_a_backlog_with_replaced_times_keeps_its_excursion(node, first):
     assert (one["start"] - first, one["end"] - first, one["peak"]) == (3 * MINUTE, 12 * MINUTE, 15)
 
 
+def test_two_trips_with_a_reset_clock_are_reported_although_the_door_is_open(node):
+    own = start(node)
+    for minute, celsius in [*enumerate([20] * 7 + [4])] * 2:
+        send(own, [reading("van", 946_684_800 + minute * 60, celsius), reading("van", now() + 1000, 9)])
+    assert [one["peak"] for one in own.api().get(f"{AT}/excursions")["excursions"]] == [20, 20]
+
+
 def test_replaced_times_may_be_uneven_and_local(node):
     own = start(node, max_lateness_seconds=60, timezone="+03:00")
     for clock, celsius in [("03:00", 14), ("03:01", 14), ("03:02", 14), ("04:00", 14), ("04:02", 4)]:

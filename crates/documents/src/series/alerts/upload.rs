@@ -25,6 +25,8 @@ const UPTIME_GAP_MS_MAX: i64 = 3_600_000;
 const TIMES: Range<i64> = -2_208_988_800_000..253_370_764_800_000;
 /// This many evenly spaced readings count even if stored readings in range lie between them.
 const REGULAR_COUNT_MIN: i64 = 10;
+/// Readings that are further apart are more likely separate events, such as defrosting.
+const REGULAR_INTERVAL_MS_MAX: i64 = 1_800_000;
 /// Readings that are still arriving fire by their series' own run within this time.
 const GRACE_MS: i64 = 60_000;
 
@@ -81,7 +83,7 @@ impl Upload {
         }
     }
 
-    /// Adds a reading out of range, unless it begins another upload.
+    /// Adds a reading out of range, or skips a current one. Returns false if it begins another upload.
     pub(super) fn try_extend(
         &mut self,
         reading: Reading,
@@ -92,10 +94,20 @@ impl Upload {
         let time = reading.time;
         let gap = (span.first.time - time).max(time - span.last.time);
         let pause_ms = (reading.id - self.newest.id) / 1000;
+        if self.is_doubtful && !is_doubtful && gap > GAP_MS_MAX && pause_ms <= PAUSE_MS_MAX {
+            return true;
+        }
+        let has_restarted = matches!(self.report, Report::Run(_))
+            && span.end.is_some()
+            && self.interval > 0
+            && self.newest.time == span.last.time
+            && time < span.last.time
+            && gap <= 0;
         let is_uptime = time < YEAR_2000
             && (gap > UPTIME_GAP_MS_MAX || (gap / 1000 - pause_ms).abs() < pause_ms / 16);
         if gap > GAP_MS_MAX
             || is_uptime
+            || has_restarted
             || pause_ms > PAUSE_MS_MAX
             || self.before.is_some_and(|before| time <= before)
             || span.end.is_some_and(|end| time >= end.time)
@@ -135,7 +147,8 @@ impl Upload {
             self.regular_count = 1;
         }
         self.regular_count += 1;
-        if self.regular_count >= REGULAR_COUNT_MIN {
+        if self.regular_count >= REGULAR_COUNT_MIN && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
+        {
             self.regular_ms = self
                 .regular_ms
                 .max((self.regular_count - 1) * self.interval.abs());
@@ -161,7 +174,8 @@ impl Upload {
         if self.is_doubtful {
             duration = duration.max(span_ms - self.stepped_ms);
         }
-        if !self.is_interrupted {
+        let is_current = 2 * (self.newest.id - self.first_id) / 1000 > duration;
+        if is_current && !self.is_interrupted {
             duration -= GRACE_MS;
         }
         duration > 0 && duration / 1000 >= for_seconds.cast_signed()
