@@ -303,14 +303,14 @@ def test_the_quota_counts_mqtt_properties_and_throttles_retained_messages(node):
 
 
 def test_a_new_quota_counts_more_queues_than_one_scan_step(node):
-    conn = node.amqp(confirms=True)
+    conn = node.amqp("target", confirms=True)
     for number in range(1100):
         conn.send(1, "queue.declare", queue=str(number), exclusive=True, nowait=True)
     settled_publish(conn, 1, "", "1099", BODY)
     for limit in range(1, 6):
         publisher = node.amqp(confirms=True)
         node.api().put("vhost-limits/%2F/max-bytes", {"value": limit})
-        assert flood(publisher, "", "0", b"")[1] == 0
+        assert flood(publisher, "", "target", b"")[1] == 0
 
 
 def test_the_watermark_does_not_count_the_file_of_the_program(node):

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::definition::Condition;
+use super::definition::{Condition, Definition};
 use super::span::Span;
 use crate::document::{Row, leaves};
 use crate::series::reading_rule::ReadingRule;
@@ -88,8 +88,10 @@ impl Upload {
         &mut self,
         reading: Reading,
         is_doubtful: bool,
-        condition: Condition,
+        definition: &Definition,
     ) -> bool {
+        let condition = definition.condition;
+        let is_excursion = self.is_excursion(definition.for_seconds);
         let span = &mut self.span;
         let time = reading.time;
         let gap = (span.first.time - time).max(time - span.last.time);
@@ -97,7 +99,8 @@ impl Upload {
         if self.is_doubtful && !is_doubtful && gap > GAP_MS_MAX && pause_ms <= PAUSE_MS_MAX {
             return true;
         }
-        let has_restarted = matches!(self.report, Report::Run(_))
+        let has_restarted = is_excursion
+            && is_doubtful
             && span.end.is_some()
             && self.interval > 0
             && self.newest.time == span.last.time

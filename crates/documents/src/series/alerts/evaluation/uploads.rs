@@ -45,11 +45,7 @@ impl<'a> Check<'a> {
         row: Option<Run>,
         replaced_times: &HashMap<i64, i64>,
     ) -> Option<Uploads<'a>> {
-        let Definition {
-            condition,
-            for_seconds,
-            ..
-        } = *self.definition;
+        let for_seconds = self.definition.for_seconds;
         let mut readings = self.series.readings.clone();
         readings.sort_by_key(|reading| reading.id);
         let mut finished = Vec::new();
@@ -64,8 +60,9 @@ impl<'a> Check<'a> {
                 continue;
             }
             let is_doubtful = self.clock.is_wrong || reading.time != sorted_time;
-            finished
-                .extend(last.take_if(|upload| !upload.try_extend(reading, is_doubtful, condition)));
+            finished.extend(
+                last.take_if(|upload| !upload.try_extend(reading, is_doubtful, self.definition)),
+            );
             last.get_or_insert_with(|| Upload::new(reading, is_doubtful));
         }
         let matters =
