@@ -1,5 +1,6 @@
 """Alerts reach `alert_url` although a stop, a move, a silence or a broken route comes in between."""
 
+import collections
 import contextlib
 import itertools
 import resource
@@ -97,8 +98,8 @@ def test_an_excursion_that_outlasts_its_silence_gets_its_start(node, receiver):
 def test_a_node_that_needs_another_to_reach_the_receiver_says_so(receiver):
     with Cluster(3, [f"alert_url={receiver.url}"]) as cluster:
         sender = cluster.leader()
-        answers = itertools.cycle([None, 200])
-        receiver.status = lambda request: next(answers) if sender.name.encode() in request.body else 200
+        answers = collections.defaultdict(lambda: itertools.cycle([None, 200]))
+        receiver.status = lambda request: next(answers[request.body])
         for _ in range(2):
             assert "another node has sent" in sender.run("alerts", "test", "--data-dir", sender.data, code=1)
         assert "only through another node" in receiver.wait(f"node:{sender.name}:alert_delivery")["text"]

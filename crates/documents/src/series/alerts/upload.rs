@@ -21,6 +21,8 @@ const GAP_MS_MAX: i64 = 86_400_000;
 const YEAR_2000: i64 = 946_684_800_000;
 /// In such times, a gap that is longer than this is taken for a thousandth of its length.
 const UPTIME_GAP_MS_MAX: i64 = 3_600_000;
+/// So is a gap above this that is a thousand times the pause between the arrivals.
+const UPTIME_GAP_MS_MIN: i64 = 950_000;
 /// The stated times that are compared: those from the year 1900 to the year 9999.
 const TIMES: Range<i64> = -2_208_988_800_000..253_370_764_800_000;
 /// This many evenly spaced readings count even if stored readings in range lie between them.
@@ -106,8 +108,9 @@ impl Upload {
             && self.newest.time == span.last.time
             && time < span.last.time
             && gap <= 0;
-        let is_uptime = time < YEAR_2000
-            && (gap > UPTIME_GAP_MS_MAX || (gap / 1000 - pause_ms).abs() < pause_ms / 16);
+        let counts_milliseconds =
+            gap > UPTIME_GAP_MS_MIN && (gap / 1000 - pause_ms).abs() < pause_ms / 16;
+        let is_uptime = time < YEAR_2000 && (gap > UPTIME_GAP_MS_MAX || counts_milliseconds);
         if gap > GAP_MS_MAX
             || is_uptime
             || has_restarted
