@@ -410,10 +410,14 @@ impl<D: Disk> Journal<D> {
         })?;
         let mut spares = Vec::new();
         let existing_spares = lock_mutex(&self.preparer.state).spares.len();
+        let mut spares_max = self.options.spare_segments_max;
+        if self.is_short_of_space() {
+            spares_max = spares_max.min(1);
+        }
         for FileEntry { segment, kind, .. } in dead_files {
             let Segment { id, length, .. } = segment;
             let name = file_name(id, kind).to_string();
-            let wants_spare = existing_spares + spares.len() < self.options.spare_segments_max;
+            let wants_spare = existing_spares + spares.len() < spares_max;
             let is_segment = kind != FileKind::Cold;
             let is_regular_segment = is_segment && length == self.options.segment_bytes;
             let is_emergency_segment = is_segment && length == self.options.log_reserve_bytes;

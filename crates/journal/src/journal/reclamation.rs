@@ -8,10 +8,12 @@
 //! the size of all live records plus [`TOLERATED_SEGMENTS`] segments. Each step reduces it. A file
 //! is *draining* if it has lost live records since the previous step. While there is no backlog,
 //! draining files are skipped, because their remaining records will probably be dead soon.
+//!
+//! While the disk is short of space, a *nearly empty* file is reclaimed even if it is recent or draining.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use menzil_model::{Map, ShardId};
@@ -32,6 +34,7 @@ pub(crate) struct Reclamation {
     state: Mutex<ReclamationState>,
     signal: Mutex<ReclamationSignal>,
     wakeup: Condvar,
+    is_short_of_space: AtomicBool,
 }
 
 impl Reclamation {
@@ -104,6 +107,8 @@ struct ReclaimableFile {
     file: u64,
     live_bytes: u64,
     length: u64,
+    /// Whether it is nearly empty, and the disk is short of space.
+    is_urgent: bool,
 }
 
 /// The files and records selected for one step of space reclamation.
@@ -195,6 +200,20 @@ impl<D: Disk> Journal<D> {
         self.reclamation_backlog_bytes.load(Ordering::Relaxed)
     }
 
+    /// Sets whether the disk is near its limit. The journal then copies more, to free files sooner.
+    #[doc(hidden)]
+    pub fn set_short_of_space(&self, is_short: bool) {
+        self.reclamation
+            .is_short_of_space
+            .store(is_short, Ordering::Relaxed);
+    }
+
+    /// Returns the value of [`Self::set_short_of_space`].
+    #[doc(hidden)]
+    pub fn is_short_of_space(&self) -> bool {
+        self.reclamation.is_short_of_space.load(Ordering::Relaxed)
+    }
+
     /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
     pub(crate) fn wake_reclamation_thread(&self) {
         lock_mutex(&self.reclamation.signal).is_due = true;
@@ -257,8 +276,13 @@ impl<D: Disk> Journal<D> {
     ) -> ReclamationPlan {
         let checkpoints = lock_mutex(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
-        let mut sources =
-            reclaimable_files(&locations, &checkpoints, &self.options, &state.unreadable);
+        let mut sources = reclaimable_files(
+            &locations,
+            &checkpoints,
+            &self.options,
+            &state.unreadable,
+            self.is_short_of_space(),
+        );
         let dead = sources
             .iter()
             .map(|source| source.length - source.live_bytes);
@@ -271,7 +295,7 @@ impl<D: Disk> Journal<D> {
             self.notify_space_available();
         }
         if backlog_bytes == 0 {
-            sources.retain(|source| !draining.contains(&source.file));
+            sources.retain(|source| source.is_urgent || !draining.contains(&source.file));
         }
         // Sort by the share of live bytes, which is scaled to remain an integer.
         sources.sort_by_key(|source| source.live_bytes * 1024 / source.length.max(1));
@@ -440,6 +464,7 @@ fn reclaimable_files<F>(
     checkpoints: &Map<ShardId, u64>,
     options: &Options,
     unreadable: &BTreeSet<u64>,
+    is_short_of_space: bool,
 ) -> Vec<ReclaimableFile> {
     let newest = locations.file_entries().map(|entry| entry.segment.id).max();
     let last_old_id = newest
@@ -474,11 +499,13 @@ fn reclaimable_files<F>(
         let is_mostly_dead = live_bytes * 100 < length * options.evacuate_below_percent;
         let is_old = entry.kind == FileKind::Cold || entry.segment.id <= last_old_id;
         let should_merge = small_files > SMALL_FILES_MAX && is_small(entry);
-        if (is_mostly_dead && is_old) || should_merge {
+        let is_urgent = is_short_of_space && live_bytes < length / NEARLY_EMPTY_DIVISOR;
+        if (is_mostly_dead && (is_old || is_urgent)) || should_merge {
             reclaimable.push(ReclaimableFile {
                 file: entry.segment.id,
                 live_bytes,
                 length,
+                is_urgent,
             });
         }
     }
@@ -501,6 +528,8 @@ fn is_covered_by_checkpoints<F>(
 
 /// A cold file is small if it is shorter than a segment divided by this number.
 const SMALL_FILE_DIVISOR: u64 = 8;
+/// A file is nearly empty if its live records take less than its length divided by this number.
+const NEARLY_EMPTY_DIVISOR: u64 = 3;
 /// The dead space, in segments, that is tolerated before it counts as a backlog for reclamation.
 const TOLERATED_SEGMENTS: u64 = 2;
 const FILES_PER_STEP_MAX: usize = 64;
@@ -539,6 +568,22 @@ mod tests {
                 disk.set_bytes(&name, &bytes);
             }
         }
+    }
+
+    #[test]
+    fn a_recent_nearly_empty_segment_is_reclaimed_only_if_space_is_short() {
+        let journal = open(&MemoryDisk::new(1));
+        journal.finish_restoring_references();
+        journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend(LIVE));
+        for _ in 0..10 {
+            journal.append(SHARD, Class::Message, 0, |bytes| bytes.extend([0; 8000]));
+            journal.step().unwrap();
+        }
+        let freeze = journal.freeze(SHARD);
+        journal.install_checkpoint(freeze, &[b"state"]).unwrap();
+        assert_eq!(journal.reclaim_step().unwrap(), None);
+        journal.set_short_of_space(true);
+        assert_eq!(journal.reclaim_step().unwrap().unwrap().files, 1);
     }
 
     #[test]

@@ -159,7 +159,12 @@ impl LastCheckpoint {
         let is_old = growth_bytes > 0 && age_ms >= age_ms_max;
         let frees_space =
             (unneeded > checkpoint_cost_bytes || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
-        has_grown || is_due_early || is_old || frees_space
+        // A segment that a few messages keep needs two checkpoints: before and after their copy.
+        let is_urgent = node.journal.is_short_of_space()
+            && unneeded.max(growth_bytes)
+                >= checkpoint_cost_bytes.max(node.settings.segment_bytes.0 / 2)
+            && age_ms >= self.took_ms;
+        has_grown || is_due_early || is_old || frees_space || is_urgent
     }
 
     /// Releases the disk space of spare segments that recent traffic did not need.

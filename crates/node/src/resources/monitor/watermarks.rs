@@ -179,6 +179,10 @@ fn update_throttling(node: &Node, reading: &Reading) {
         memory,
     };
     *node.alarms.pressure.lock() = pressure;
+    // A full disk has only the reserves for copies.
+    node.journal.set_short_of_space(
+        pressure.disk != Stage::Normal && !node.alarms.is_raised(Alarm::DiskFull),
+    );
 
     let was_near = previous.is_near_limit();
     let is_near = pressure.is_near_limit();
