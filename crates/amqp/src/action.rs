@@ -32,7 +32,7 @@ pub trait Sink {
         &mut self,
         _channel: ChannelKey,
         _publish: &PublishRef<'_>,
-        _has_body: bool,
+        _body_bytes: u64,
     ) -> bool {
         true
     }

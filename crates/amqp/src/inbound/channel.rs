@@ -263,7 +263,7 @@ impl Inbound {
                 properties: header.properties,
                 body: Body::Whole(&[]),
             };
-            return out.must_wait(self.channel_key(channel), &publish, header.body_bytes > 0);
+            return out.must_wait(self.channel_key(channel), &publish, header.body_bytes);
         }
         false
     }

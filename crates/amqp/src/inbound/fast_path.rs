@@ -107,7 +107,7 @@ impl Inbound {
         length: usize,
         out: &mut dyn Sink,
     ) -> usize {
-        if out.must_wait(key, publish, publish.body_bytes() > 0) {
+        if out.must_wait(key, publish, publish.body_bytes()) {
             self.is_blocked = true;
             return 0;
         }

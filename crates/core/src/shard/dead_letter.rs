@@ -67,6 +67,8 @@ struct WaitRules {
     waits_for_route: bool,
     /// Whether the dead letter waits if a target queue is full.
     waits_for_capacity: bool,
+    /// Whether the dead letter waits if a blocked target queue has grown too much.
+    waits_for_block: bool,
 }
 
 impl WaitRules {
@@ -76,7 +78,13 @@ impl WaitRules {
         let rejects_publishes = queue.settings.overflow == Overflow::RejectPublish;
         // An entry dropped by a length limit cannot wait in its queue.
         let may_wait = reason != DeadLetterReason::MaxLength;
+        // A queue that deletes itself would take its waiting dead letters with it.
+        let is_temporary = queue.settings.expires.is_some()
+            || queue.definition.auto_delete
+            || queue.definition.exclusive
+            || !queue.definition.durable;
         Self {
+            waits_for_block: may_wait && !is_temporary,
             waits_for_route: may_wait && is_at_least_once,
             waits_for_capacity: may_wait && (is_at_least_once || rejects_publishes),
         }
@@ -229,11 +237,18 @@ impl Shard {
         // To preserve order, a dead letter waits behind earlier ones that the same targets have
         // refused.
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
-            && rules.waits_for_capacity
+            && (rules.waits_for_capacity || rules.waits_for_block)
         {
             let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
             if !blocking.is_empty() {
                 return DeadLetterResult::Refused(blocking);
+            }
+        }
+        if rules.waits_for_block && self.monitoring.has_blocks() {
+            let mut blocked = publish.targets.clone();
+            blocked.retain(|target| *target != id && self.holds_back_forwarded(*target));
+            if !blocked.is_empty() {
+                return DeadLetterResult::Refused(blocked);
             }
         }
 

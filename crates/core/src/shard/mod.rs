@@ -80,6 +80,7 @@ pub use deliver::pause::PauseError;
 pub use deliver::unacked_limits::{UnackedLimits, UnackedUsage};
 pub use exchange_store::delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
+pub use monitoring::PublishBlock;
 pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use monitoring::view::{ChannelView, ConsumerView, QueueView};
 pub use monitoring::{
@@ -100,7 +101,7 @@ pub use operator::reroute::{
     MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedEntry, ReplayedMessage,
 };
 pub use operator::transfer::{TransferOutcome, TransferSource};
-pub use publish::blocked::{PendingPublish, PublishBlock};
+pub use publish::blocked::PendingPublish;
 pub use queues::age::OldestEntriesView;
 pub use replication::handoff::{
     Handoff, HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, TemporaryQueue,

@@ -13,16 +13,19 @@ mod blocks;
 mod cost;
 mod discard;
 mod event;
+mod excess;
 mod flow;
 mod frequent;
 mod growth;
 mod invariants;
 mod notice;
+mod passage;
 mod pressure;
 mod progress;
 mod quota;
 mod review;
 mod sample;
+mod stall;
 mod story;
 pub(crate) mod summary;
 mod survey;
@@ -50,10 +53,12 @@ pub use backlog::{BacklogKind, BacklogName};
 pub use blocks::BlockReason;
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
+pub(crate) use excess::Exemption;
 pub use flow::QueueFlow;
 pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
 pub(crate) use notice::{EVENT_EXCHANGE, LOG_EXCHANGE};
 pub use notice::{Notice, NoticeKind};
+pub use passage::PublishBlock;
 pub use pressure::{PerResource, Pressure, Resource, Stage, Weights};
 pub use progress::ConsumerProgress;
 pub use review::{BacklogReview, BlockedBacklog, QuotaUsage};
@@ -177,16 +182,6 @@ impl Monitoring {
     #[inline]
     pub(crate) fn has_blocks(&self) -> bool {
         self.is_near_watermark && (self.blocks.blocked_count > 0 || self.quota_block().is_some())
-    }
-
-    /// Returns why publishing into a queue of any role is blocked, if it is.
-    pub(crate) fn queue_block(&self, id: QueueId) -> Option<&BlockReason> {
-        Some(&self.blocks.block_of(BacklogId::Queue(id))?.reason)
-    }
-
-    /// Returns why retaining an MQTT message is blocked, if it is.
-    pub(crate) fn retained_block(&self) -> Option<&BlockReason> {
-        Some(&self.blocks.block_of(BacklogId::Retained)?.reason)
     }
 
     /// Returns the reason to give to all publishers if the limit `max-bytes` is reached.

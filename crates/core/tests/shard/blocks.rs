@@ -1,7 +1,10 @@
 //! Which backlogs are blocked near a limit or at the quota, and when they resume.
 
-use menzil_core::{BacklogReview, Pressure, Request, ShardSettings, Stage, Weights};
-use menzil_model::{Table, Value};
+use menzil_core::{
+    BacklogReview, Body, PendingPublish, Pressure, PublishRef, Request, ShardSettings, Stage,
+    Weights,
+};
+use menzil_model::{ConnectionId, Table, Value};
 
 use crate::delays::delayed;
 use crate::support::{World, arguments, key, name};
@@ -16,7 +19,10 @@ const LOW_DISK: Pressure = Pressure {
 };
 
 fn world_with(queues: &[&str], pressure: Pressure) -> World {
-    let mut world = World::new();
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
     world.checks_each = false;
     for queue in queues {
         world.declare(queue);
@@ -279,16 +285,173 @@ fn only_growth_after_a_quota_was_lowered_reduces_the_rate() {
     assert_eq!(charge_factor(&mut world, "flood"), 4);
 }
 
+/// Asks as the driver does whether the connection may publish 64 KiB to the queue.
+fn may_publish(world: &mut World, connection: ConnectionId, queue: &str) -> bool {
+    may_publish_bytes(world, connection, queue, 64 << 10)
+}
+
+fn may_publish_bytes(
+    world: &mut World,
+    connection: ConnectionId,
+    queue: &str,
+    body_bytes: u64,
+) -> bool {
+    let publish = &PublishRef {
+        exchange: b"",
+        routing_key: queue.as_bytes(),
+        mandatory: false,
+        properties: &[0, 0],
+        body: Body::Whole(&[]),
+    };
+    let pending = PendingPublish::Exchange {
+        publish,
+        body_bytes,
+    };
+    world
+        .shard
+        .find_publish_block(connection, pending)
+        .is_none_or(|block| {
+            world
+                .shard
+                .try_pass_block(connection, &block, Some(body_bytes))
+        })
+}
+
+/// Publishes until the first connection must wait, and returns the number of messages.
+fn feed_until_held(world: &mut World, queue: &str) -> usize {
+    for count in 0..2000 {
+        if !may_publish(world, key(1, 1).connection, queue) {
+            return count;
+        }
+        feed(world, queue, 1);
+    }
+    panic!("publishing to {queue} was never stopped");
+}
+
 #[test]
 fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
     let mut world = world_with(&["q"], LOW_DISK);
-    feed(&mut world, "q", 2);
+    feed_until_held(&mut world, "q");
     let connection = key(1, 1).connection;
-    assert!(!world.shard.try_pass_block(connection, 1));
     for _ in 0..2 {
         take(&mut world, "q", 1);
-        let passed = (0..1000).filter(|_| world.shard.try_pass_block(connection, 1));
+        let passed = (0..1000).filter(|_| may_publish(&mut world, connection, "q"));
         assert_eq!(passed.count(), 100);
+    }
+}
+
+#[test]
+fn fewer_consumers_pass_a_block_as_the_backlog_grows() {
+    let mut world = world_with(&["flood", "commands"], LOW_DISK);
+    feed_until_held(&mut world, "flood");
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "commands", "idle");
+    assert_eq!(feed_until_held(&mut world, "flood"), 32);
+    feed(&mut world, "commands", 1);
+    assert_eq!(feed_until_held(&mut world, "flood"), 32);
+    world.consume(key(1, 1), "flood", "draining");
+    assert!((700..=704).contains(&feed_until_held(&mut world, "flood")));
+}
+
+#[test]
+fn later_causes_get_less_of_the_headroom() {
+    let mut world = world_with(&["first", "second"], LOW_DISK);
+    let counts = ["first", "second"].map(|queue| {
+        feed(&mut world, queue, 2);
+        take(&mut world, queue, 1);
+        (1..100).find(|_| {
+            feed(&mut world, queue, 1);
+            blocked(&mut world).contains(&format!("queue '{queue}'"))
+        })
+    });
+    assert_eq!(counts, [Some(63), Some(31)]);
+}
+
+#[test]
+fn ever_new_queues_with_one_message_each_are_stopped() {
+    let mut world = world_with(&["small", "polled"], LOW_DISK);
+    feed(&mut world, "polled", 1);
+    take(&mut world, "polled", 1);
+    let publisher = ConnectionId(9);
+    let stopped_at = (0..100).find(|number| {
+        let queue = number.to_string();
+        world.declare(&queue);
+        review(&mut world);
+        let is_held = !may_publish(&mut world, publisher, &queue);
+        feed(&mut world, &queue, 1);
+        is_held
+    });
+    assert!(matches!(stopped_at, Some(32..=48)), "{stopped_at:?}");
+    assert!(may_publish(&mut world, publisher, "polled"));
+    assert!(may_publish_bytes(&mut world, publisher, "small", 100));
+}
+
+#[test]
+fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
+    for (quota, step_count) in [(None, 2), (Some(4 << 20), 1)] {
+        let pressure = quota.map_or(LOW_DISK, |_| Pressure::default());
+        let mut world = world_with(&["tasks"], pressure);
+        world.shard.set_quota(quota);
+        feed_until_held(&mut world, "tasks");
+        let flood = ConnectionId(8);
+        let worker = ConnectionId(9);
+        for _ in 0..100 {
+            review(&mut world);
+            assert!(
+                !may_publish(&mut world, flood, "tasks"),
+                "no consumer waits"
+            );
+        }
+
+        world.qos(key(1, 1), 1);
+        world.consume(key(1, 1), "tasks", "worker");
+        let mut flooded_count = 0;
+        let mut finished_count = 0;
+        for _ in 0..300 {
+            review(&mut world);
+            while may_publish(&mut world, flood, "tasks") {
+                feed(&mut world, "tasks", 1);
+                flooded_count += 1;
+            }
+            if may_publish(&mut world, worker, "tasks") {
+                feed(&mut world, "tasks", 1);
+                take(&mut world, "tasks", 1);
+                finished_count += 1;
+            }
+        }
+        assert_eq!(flooded_count, step_count, "{quota:?}");
+        assert!(finished_count > 200, "{quota:?}: {finished_count}");
+    }
+}
+
+#[test]
+fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
+    for can_expire in [false, true] {
+        let mut world = world_with(&["dead"], Pressure::default());
+        let mut limits = vec![("x-message-ttl", Value::I32(1000))];
+        if can_expire {
+            limits.push(("x-expires", Value::I32(600_000)));
+        }
+        world.declare_dead_lettering("source", "dead", &limits);
+        let bodies: Vec<_> = (0..200)
+            .map(|number| format!("{number:4}").repeat(16 * KIB))
+            .collect();
+        for body in &bodies {
+            world.publish("", "source", body);
+        }
+        world.shard.set_pressure(LOW_DISK);
+        let settle = |world: &mut World| {
+            for _ in 0..50 {
+                world.tick(1000);
+                review(world);
+            }
+            world.drain("dead")
+        };
+        let mut received = settle(&mut world);
+        assert_eq!(received.len() < 100, !can_expire, "{}", received.len());
+        world.shard.set_pressure(Pressure::default());
+        received.extend(settle(&mut world));
+        assert!(received == bodies, "{} dead letters", received.len());
     }
 }
 

@@ -35,7 +35,7 @@ pub trait Sink {
     /// Whether this PUBLISH must stay in the input until [`super::Inbound::unblock`]. Its payload
     /// is left out. Called only after [`super::Inbound::check_routes`].
     #[doc(hidden)]
-    fn must_wait(&mut self, _publish: &TopicPublish<'_>, _has_payload: bool) -> bool {
+    fn must_wait(&mut self, _publish: &TopicPublish<'_>, _payload_bytes: u64) -> bool {
         false
     }
 

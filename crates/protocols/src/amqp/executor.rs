@@ -256,15 +256,20 @@ impl Sink for Executor<'_> {
         }
     }
 
-    fn must_wait(&mut self, channel: ChannelKey, publish: &PublishRef<'_>, has_body: bool) -> bool {
+    fn must_wait(
+        &mut self,
+        channel: ChannelKey,
+        publish: &PublishRef<'_>,
+        body_bytes: u64,
+    ) -> bool {
         // Deferred actions may change the route, so they are executed first.
         if self.is_deferring {
             return true;
         }
-        let Some(reason) = self
-            .batch
-            .find_block(PendingPublish::Exchange { publish, has_body })
-        else {
+        let Some(reason) = self.batch.find_block(PendingPublish::Exchange {
+            publish,
+            body_bytes,
+        }) else {
             return false;
         };
         if let Some(cache) = &mut self.permission_cache
@@ -303,7 +308,7 @@ impl Sink for Executor<'_> {
         }
         let pending = PendingPublish::Exchange {
             publish,
-            has_body: true,
+            body_bytes: self.batch.assembling_bytes(),
         };
         let Some(reason) = self.batch.find_block_for_rest(pending) else {
             return false;

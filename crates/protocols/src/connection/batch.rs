@@ -163,14 +163,19 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
-    /// Returns the reason if the publish must wait for a blocked backlog. A connection that also
-    /// consumes never waits; the shard has it throttled instead.
+    /// Returns the reason if the publish must wait for a blocked backlog. The shard has a
+    /// connection throttled if it may pass the block.
     #[cold]
     pub(crate) fn find_block(&mut self, pending: PendingPublish<'_>) -> Option<BlockReason> {
         let connection = self.connection.id;
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection, pending)?;
-        (!batch.try_pass_block(connection)).then_some(block.reason)
+        (!batch.try_pass_block(connection, &block, Some(pending.bytes()))).then_some(block.reason)
+    }
+
+    /// Returns an upper estimate of what has arrived of the connection's incomplete messages.
+    pub(crate) fn assembling_bytes(&self) -> u64 {
+        self.connection.assembling_bytes.load(Ordering::Relaxed) + UNCOUNTED_INPUT_BYTES
     }
 
     /// Returns the reason if the rest of a large message must wait, because the messages that many
@@ -182,14 +187,13 @@ impl<'a> LazyBatch<'a> {
     ) -> Option<BlockReason> {
         let node = self.node;
         let connection = self.connection;
+        let assembling_bytes = self.assembling_bytes();
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection.id, pending)?;
-        if node.alarms.is_memory_near_limit() || batch.may_finish_publish(connection.id) {
+        if node.alarms.is_memory_near_limit() || batch.try_pass_block(connection.id, &block, None) {
             return None;
         }
-        let bytes = connection.assembling_bytes.load(Ordering::Relaxed)
-            + batch.shard().transaction_bytes(connection.id)
-            + UNCOUNTED_INPUT_BYTES;
+        let bytes = assembling_bytes + batch.shard().transaction_bytes(connection.id);
         node.alarms
             .reserve_held_bytes(
                 &connection.flow,

@@ -202,15 +202,16 @@ impl Sink for Executor<'_> {
         }
     }
 
-    fn must_wait(&mut self, publish: &TopicPublish<'_>, has_body: bool) -> bool {
+    fn must_wait(&mut self, publish: &TopicPublish<'_>, body_bytes: u64) -> bool {
         // An unknown permission is looked up first. A denied publish continues to its refusal.
         if !self.can_answer(Right::Write, publish.topic) {
             return true;
         }
         self.access.may_publish(publish.topic)
-            && self
-                .batch
-                .hold_if_blocked(PendingPublish::Topic { publish, has_body })
+            && self.batch.hold_if_blocked(PendingPublish::Topic {
+                publish,
+                body_bytes,
+            })
     }
 
     fn must_rest_wait(&mut self, publish: &TopicPublish<'_>) -> bool {
@@ -222,7 +223,7 @@ impl Sink for Executor<'_> {
         }
         let pending = PendingPublish::Topic {
             publish,
-            has_body: true,
+            body_bytes: self.batch.assembling_bytes(),
         };
         let must_wait = self.access.may_publish(publish.topic)
             && self.batch.find_block_for_rest(pending).is_some();

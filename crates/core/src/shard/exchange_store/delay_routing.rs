@@ -274,6 +274,14 @@ impl Shard {
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
             return DelayedRoutingResult::DiskFull;
         }
+        // Waiting for only some of the recipients would store the message once more.
+        let targets = &route.publish.targets;
+        if !targets.is_empty()
+            && targets.iter().all(|id| self.holds_back_forwarded(*id))
+            && route.publish.recipient_count() <= targets.len() as u64
+        {
+            return DelayedRoutingResult::Refused(route.publish.targets);
+        }
         self.enqueue_due_message(cx, store_id, item, message, route)
     }
 

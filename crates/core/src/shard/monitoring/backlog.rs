@@ -105,6 +105,8 @@ pub(super) struct Measurement {
     pub(super) removed_count: u64,
     /// Whether a consumer removes messages. The readers of a stream do not.
     pub(super) has_consumer: bool,
+    /// Whether its consumers hold unacknowledged deliveries.
+    pub(super) awaits_acknowledgement: bool,
     /// Whether the backlog's own limit keeps it from growing.
     pub(super) is_at_limit: bool,
 }
@@ -134,6 +136,7 @@ impl Measurement {
             memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
             removed_count: 0,
             has_consumer: session.is_connected(),
+            awaits_acknowledgement: false,
             is_at_limit: backlog.count > 0
                 && session.settings.exceeds_length_limit(
                     slightly_above(backlog.count, backlog.count),
@@ -153,13 +156,17 @@ impl Measurement {
         };
         let message_bytes = message_bytes(queue);
         let stream = queue.role.stream();
+        let has_consumer = stream.is_none() && queue.has_consumer_or_mqtt_client();
         Self {
             message_bytes,
             disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes),
             memory_bytes,
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
-            has_consumer: stream.is_none() && queue.has_consumer_or_mqtt_client(),
+            has_consumer,
+            awaits_acknowledgement: has_consumer
+                && index.unsettled_count() > 0
+                && !queue.definition.id.is_backlog(),
             is_at_limit: is_at_limit(queue),
         }
     }

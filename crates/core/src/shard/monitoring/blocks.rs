@@ -12,9 +12,11 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
+use super::excess::Excess;
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::pressure::{Pressure, Resource, Weights};
 use super::quota::Quota;
+use super::stall::StallCredit;
 use crate::queue::QueueTable;
 
 /// Why a publish must wait, in at most 255 bytes. It names the backlog.
@@ -39,7 +41,7 @@ pub(super) struct Blocks {
     pub(super) quota: Option<(Quota, BlockReason)>,
     /// The size of the local database file that stores the shard's collections.
     pub(super) database_bytes: u64,
-    /// The number of blocks that have ended.
+    /// The number of times that a block has ended, or has given credit to waiting publishers.
     pub(super) ended_count: u64,
 }
 
@@ -47,6 +49,8 @@ pub(super) struct Blocks {
 pub(super) struct TrackedBacklog {
     pub(super) growth: Growth,
     pub(super) block: Option<Box<Block>>,
+    /// Whether it has been blocked for its own size at some time.
+    pub(super) was_blocked: bool,
     /// The bytes of dead letters or due messages that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
@@ -59,14 +63,15 @@ pub(super) struct CollectionShare {
     received_bytes: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Block {
     pub(super) reason: BlockReason,
     pub(super) resource: Resource,
     /// The backlog that uses the resource: the blocked one, or one to which it forwards messages.
     pub(super) cause: BacklogId,
-    /// The size of `cause` when the block began.
+    /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
+    pub(super) credit: StallCredit,
 }
 
 impl TrackedBacklog {
@@ -74,6 +79,7 @@ impl TrackedBacklog {
         Self {
             growth: Growth::new(measurement),
             block: None,
+            was_blocked: false,
             forwarded_bytes: 0,
             collection: None,
         }
@@ -94,6 +100,14 @@ impl TrackedBacklog {
         self.growth.update(&measurement);
     }
 
+    fn excess_bytes(&self) -> u64 {
+        self.block.as_ref().map_or(0, |block| {
+            self.growth
+                .bytes(block.resource)
+                .saturating_sub(block.bytes)
+        })
+    }
+
     /// Blocks the backlog if it is blamed for more than the headroom. Returns whether a block began.
     pub(super) fn block_if_blamed(
         &mut self,
@@ -108,7 +122,10 @@ impl TrackedBacklog {
             let weight = weights
                 .blame(*resource, growth.is_drained, own)
                 .max(weights.blame_for_blocked(*resource, growth.bytes(*resource)));
-            own > 0 && pressure.get(*resource).blocks_weight(weight)
+            own > 0
+                && weights
+                    .reduced_stage(pressure, *resource)
+                    .blocks_weight(weight)
         };
         Resource::ALL
             .into_iter()
@@ -126,15 +143,14 @@ impl TrackedBacklog {
         if self.block.is_none()
             && let Some(name) = BacklogName::of(queues, id)
         {
-            let mut reason = format!("low on {}: {name} is using up the space", resource.name());
-            while reason.len() > REASON_BYTES_MAX {
-                reason.pop();
-            }
+            let reason = format!("low on {}: {name} is using up the space", resource.name());
+            self.was_blocked = true;
             self.block = Some(Box::new(Block {
-                reason: reason.into(),
+                reason: block_reason(reason),
                 resource,
                 cause: id,
                 bytes: self.growth.bytes(resource),
+                credit: StallCredit::default(),
             }));
             return true;
         }
@@ -154,6 +170,32 @@ impl Blocks {
 
     pub(super) fn block_of(&self, id: BacklogId) -> Option<&Block> {
         self.tracked.get(&id)?.block.as_deref()
+    }
+
+    pub(super) fn block_of_mut(&mut self, id: BacklogId) -> Option<&mut Block> {
+        self.tracked.get_mut(&id)?.block.as_deref_mut()
+    }
+
+    /// Returns the excess of a blocked backlog, which includes that of its cause.
+    pub(super) fn excess(&self, id: BacklogId) -> Option<Excess> {
+        let tracked = self.tracked.get(&id)?;
+        let block = tracked.block.as_deref()?;
+        let mut bytes = tracked.excess_bytes();
+        if block.cause != id {
+            bytes += self
+                .tracked
+                .get(&block.cause)
+                .map_or(0, TrackedBacklog::excess_bytes);
+        }
+        let count = self
+            .known
+            .taken_count(block.resource)
+            .max(self.blocked_count as u64);
+        Some(Excess::of_backlog(
+            bytes,
+            *self.pressure.get(block.resource),
+            count / tracked.growth.sharing_count(block.resource),
+        ))
     }
 
     #[inline]
@@ -221,16 +263,13 @@ impl Blocks {
 
     /// Returns how much the backlog, or the virtual host, has grown since it was blocked.
     fn excess_bytes(&self, id: BacklogId) -> u64 {
-        let of_backlog = self.block_of(id).and_then(|block| {
-            let cause = self.tracked.get(&block.cause)?;
-            cause.growth.bytes(block.resource).checked_sub(block.bytes)
-        });
-        let of_quota = self.quota.as_ref().map(|(quota, _)| quota.excess_bytes());
+        let of_backlog = self.excess(id).map(|excess| excess.bytes);
+        let of_quota = self.quota.as_ref().map(|(quota, _)| quota.excess().bytes);
         of_backlog.max(of_quota).unwrap_or_default()
     }
 
-    /// Observes a dead letter or a due message on its way from `source` to `target`. Such a message
-    /// is never held back. Instead, a source that keeps feeding a blocked backlog is blocked too.
+    /// Observes a dead letter or a due message on its way from `source` to `target`. A source
+    /// that keeps feeding a blocked backlog is blocked too.
     pub(super) fn observe_forwarded(
         &mut self,
         queues: &QueueTable,
@@ -241,8 +280,13 @@ impl Blocks {
         let measurement = Measurement::of(queues, target);
         let target = BacklogId::Queue(target);
         self.track(queues, target, measurement, bytes, 1);
-        let Some(block) = self.block_of(target).cloned() else {
+        let Some(block) = self.block_of(target) else {
             return;
+        };
+        let mut block = Block {
+            reason: BlockReason::clone(&block.reason),
+            credit: StallCredit::default(),
+            ..*block
         };
         let tracked = self
             .tracked
@@ -250,6 +294,7 @@ impl Blocks {
             .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, source)));
         tracked.forwarded_bytes += bytes + ENTRY_BYTES;
         if tracked.block.is_none() && tracked.forwarded_bytes > IGNORED_GROWTH_BYTES {
+            block.bytes = tracked.growth.bytes(block.resource);
             tracked.block = Some(Box::new(block));
             self.blocked_count += 1;
         }
@@ -303,6 +348,11 @@ impl Blocks {
         self.end_block(id);
         self.tracked.remove(&id);
     }
+}
+
+pub(super) fn block_reason(mut text: String) -> BlockReason {
+    text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+    text.into()
 }
 
 /// Returns the bytes for which the publisher of `bytes` is throttled.

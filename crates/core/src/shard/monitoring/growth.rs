@@ -27,6 +27,8 @@ struct Size {
     bytes: u64,
     /// The smallest size so far, from which growth is measured.
     bytes_min: u64,
+    /// The smallest size since the stage in which backlogs are blocked began.
+    blocking_bytes_min: u64,
     /// After a block has ended, the backlog may grow to this size before it is blamed again.
     allowed_bytes: u64,
 }
@@ -36,6 +38,7 @@ impl Size {
         Self {
             bytes,
             bytes_min: bytes,
+            blocking_bytes_min: bytes,
             allowed_bytes: 0,
         }
     }
@@ -43,6 +46,7 @@ impl Size {
     fn update(&mut self, bytes: u64) {
         self.bytes = bytes;
         self.bytes_min = self.bytes_min.min(bytes);
+        self.blocking_bytes_min = self.blocking_bytes_min.min(bytes);
         self.allowed_bytes = self.allowed_bytes.min(bytes + bytes / 8);
     }
 
@@ -103,11 +107,25 @@ impl Growth {
             };
             return earlier_bytes + growth * DRAINED_GROWTH_FACTOR;
         }
-        let weight = size.bytes_min + growth * ABANDONED_GROWTH_FACTOR;
+        (size.bytes_min + growth * ABANDONED_GROWTH_FACTOR) / self.sharing_count(resource)
+    }
+
+    pub(super) fn sharing_count(&self, resource: Resource) -> u64 {
         match resource {
-            Resource::Disk => weight / self.sharing_count,
-            Resource::Memory => weight,
+            Resource::Disk => self.sharing_count,
+            Resource::Memory => 1,
         }
+    }
+
+    /// Returns the space that the backlog has taken since [`Self::reset_taken_bytes`].
+    pub(super) fn taken_bytes(&self, resource: Resource) -> u64 {
+        let size = self.sizes.get(resource);
+        (size.bytes - size.blocking_bytes_min) / self.sharing_count(resource)
+    }
+
+    pub(super) fn reset_taken_bytes(&mut self, resource: Resource) {
+        let size = self.sizes.get_mut(resource);
+        size.blocking_bytes_min = size.bytes;
     }
 
     /// Returns whether a backlog that was blocked at `blocked_bytes` may resume. If so, it may grow

@@ -3,6 +3,11 @@
 //! A backlog's *weight* is a number of bytes that is compared with the *headroom*, the space that
 //! is left before the alarm. It consists of the backlog's size and a multiple of its growth.
 
+use super::excess::Exemption;
+
+/// Earlier causes do not reduce the headroom below this, so that a short burst is not blamed.
+const REDUCED_HEADROOM_BYTES_MIN: u64 = 4 << 20;
+
 /// A resource that backlogs use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource {
@@ -91,6 +96,10 @@ pub struct Weights {
     /// The blocked backlogs that are being drained. They resume one at a time, so their weights
     /// never add up.
     blocked: PerResource<SizeSum>,
+    /// What the backlogs that are or were blocked have taken since blocking became possible.
+    taken: PerResource<SizeSum>,
+    /// The disk space that they had before.
+    earlier_disk_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -126,11 +135,57 @@ impl Weights {
         sum.count += 1;
     }
 
+    pub(super) fn add_cause(&mut self, resource: Resource, bytes: u64, taken_bytes: u64) {
+        let sum = self.taken.get_mut(resource);
+        sum.bytes += taken_bytes;
+        sum.count += u64::from(taken_bytes > 0);
+        if resource == Resource::Disk {
+            self.earlier_disk_bytes += bytes - taken_bytes;
+        }
+    }
+
+    pub(super) fn taken_count(&self, resource: Resource) -> u64 {
+        self.taken.get(resource).count
+    }
+
+    /// Returns the stage that applies to the next cause. The earlier causes are deducted a second
+    /// time, so that a series of them leaves the journal the space that it needs to reuse segments.
+    pub(super) fn reduced_stage(&self, pressure: Pressure, resource: Resource) -> Stage {
+        let stage = *pressure.get(resource);
+        let Stage::Blocking { headroom_bytes } = stage else {
+            return stage;
+        };
+        let mut deducted_bytes = self.taken.get(resource).bytes;
+        if resource == Resource::Disk {
+            deducted_bytes += self.earlier_disk_bytes.min(headroom_bytes / 2);
+        }
+        let bytes_min = (headroom_bytes / 32).max(headroom_bytes.min(REDUCED_HEADROOM_BYTES_MIN));
+        Stage::Blocking {
+            headroom_bytes: headroom_bytes.saturating_sub(deducted_bytes).max(bytes_min),
+        }
+    }
+
+    /// Returns who may still put a message of `bytes` into an empty backlog without a consumer, or
+    /// `None` if everybody may. That ends when many backlogs have each taken about as much.
+    pub(super) fn first_message_exemption(&self, disk: Stage, bytes: u64) -> Option<Exemption> {
+        let taken = self.taken.disk;
+        if taken.count < Self::MANY_BACKLOGS || bytes < taken.bytes / taken.count / 2 {
+            None
+        } else if disk.blocks_weight(2 * taken.bytes) {
+            Some(Exemption::Nobody)
+        } else {
+            disk.blocks_weight(4 * taken.bytes)
+                .then_some(Exemption::Consuming)
+        }
+    }
+
     /// Returns the part that still applies after a review has blocked the heaviest backlogs.
     #[must_use]
     pub fn only_blocked(&self) -> Self {
         Self {
             blocked: self.blocked,
+            taken: self.taken,
+            earlier_disk_bytes: self.earlier_disk_bytes,
             ..Self::default()
         }
     }
@@ -168,7 +223,7 @@ impl Weights {
                 .get(resource)
                 .total
                 .max(self.abandoned.get(resource).total);
-            pressure.get(resource).blocks_weight(total)
+            self.reduced_stage(pressure, resource).blocks_weight(total)
         })
     }
 }

@@ -6,6 +6,8 @@
 use menzil_model::Map;
 
 use super::backlog::{BacklogId, Measurement};
+use super::excess::{ALLOWANCE_BYTES_MAX, Excess};
+use super::stall::StallCredit;
 
 /// Publishes are observed once fewer bytes than this are left.
 const NEAR_BYTES: u64 = 512 << 20;
@@ -21,6 +23,7 @@ pub(super) struct Quota {
     used_bytes_min: u64,
     /// The size with which `used_bytes` includes each backlog that got a message since the scan.
     counted_bytes: Map<BacklogId, u64>,
+    pub(super) credit: StallCredit,
 }
 
 impl Quota {
@@ -31,6 +34,7 @@ impl Quota {
             is_reached: used_bytes >= bytes_max,
             used_bytes_min: u64::MAX,
             counted_bytes: Map::default(),
+            credit: StallCredit::default(),
         }
     }
 
@@ -38,9 +42,19 @@ impl Quota {
         self.is_reached || self.bytes_max.saturating_sub(self.used_bytes) < NEAR_BYTES
     }
 
-    /// Returns the growth since publishers were blocked.
-    pub(super) fn excess_bytes(&self) -> u64 {
-        self.used_bytes.saturating_sub(self.used_bytes_min)
+    pub(super) fn excess(&self) -> Excess {
+        Excess {
+            bytes: self.used_bytes.saturating_sub(self.used_bytes_min),
+            allowance_bytes: ALLOWANCE_BYTES_MAX,
+        }
+    }
+
+    /// Returns what the publishes of stalled workers may still add: at most a tenth of the limit.
+    pub(super) fn remaining_bytes(&self) -> u64 {
+        let excess = self.excess();
+        (self.bytes_max / 10)
+            .saturating_sub(excess.bytes)
+            .min(excess.remaining_bytes())
     }
 
     /// Counts a backlog's current size, and `added_bytes` that it is about to receive.
@@ -72,6 +86,9 @@ impl Quota {
         } else {
             u64::MAX
         };
+        if !self.is_reached {
+            self.credit = StallCredit::default();
+        }
         self.counted_bytes = Map::default();
     }
 }

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, BacklogName, Measurement, message_bytes};
+use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use crate::queue::{Queue, QueueRole};
@@ -13,9 +14,8 @@ use crate::shard::{QUEUES_PER_SCAN, Shard};
 const BACKLOGS_PER_SLICE: usize = 250;
 /// The number of blocked backlogs that a review names.
 const NAMED_MAX: usize = 10;
-/// A reached quota spares temporary queues below this size, until it is exceeded by the next amount.
+/// A reached quota spares temporary queues below this size.
 const SPARED_QUEUE_BYTES_MAX: u64 = 256 << 10;
-const SPARED_BYTES_MAX: u64 = 16 << 20;
 
 /// A backlog into which publishing is blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Shard {
     pub(crate) fn is_spared_by_quota(&self, id: QueueId) -> bool {
         let queues = &self.queues.by_id;
         let quota = self.monitoring.blocks.quota.as_ref();
-        quota.is_some_and(|(quota, _)| quota.excess_bytes() < SPARED_BYTES_MAX)
+        quota.is_some_and(|(quota, _)| quota.excess().bytes < EXCESS_BYTES_MAX)
             && queues.dormant(id).is_none()
             && queues.get(&id).is_some_and(|queue| {
                 matches!(queue.role, QueueRole::Classic)
@@ -104,7 +104,7 @@ impl Shard {
             && Measurement::of(queues, id).message_bytes < SPARED_QUEUE_BYTES_MAX
     }
 
-    /// Returns the number of blocks that have ended.
+    /// Returns a number that increases whenever a waiting publish may be able to continue.
     #[doc(hidden)]
     pub fn unblock_count(&self) -> u64 {
         self.monitoring.blocks.ended_count
@@ -169,6 +169,7 @@ impl Shard {
             Some(_) => feeds_blocked_backlog,
         };
         if stays_blocked {
+            self.review_stall_credit(id, measurement.awaits_acknowledgement);
             return;
         }
         let has_state =
@@ -177,6 +178,20 @@ impl Shard {
             blocks.end_block(id);
         } else {
             blocks.forget(id);
+        }
+    }
+
+    fn review_stall_credit(&mut self, id: BacklogId, awaits_acknowledgement: bool) {
+        let blocks = &mut self.monitoring.blocks;
+        if let Some(excess) = blocks.excess(id)
+            && let Some(tracked) = blocks.tracked.get_mut(&id)
+            && let Some(block) = &mut tracked.block
+        {
+            let bytes = tracked.growth.bytes(block.resource);
+            let should_retry = block
+                .credit
+                .review(bytes, excess.remaining_bytes(), || awaits_acknowledgement);
+            blocks.ended_count += u64::from(should_retry);
         }
     }
 
@@ -211,7 +226,19 @@ impl Shard {
             measured.add_blocked(block.resource, tracked.growth.bytes(block.resource));
         }
         for resource in Resource::ALL {
-            if tracked.block.is_none() && *blocks.pressure.get(resource) < Stage::Throttling {
+            if *blocks.pressure.get(resource) >= Stage::Throttling {
+                tracked.growth.reset_taken_bytes(resource);
+                continue;
+            }
+            if tracked.was_blocked {
+                let growth = &tracked.growth;
+                measured.add_cause(
+                    resource,
+                    growth.bytes(resource),
+                    growth.taken_bytes(resource),
+                );
+            }
+            if tracked.block.is_none() {
                 measured.add(
                     resource,
                     tracked.growth.is_drained,
@@ -290,7 +317,18 @@ impl Shard {
         if let Some((quota, _)) = &mut blocks.quota {
             let was_reached = quota.is_reached;
             quota.set_used_bytes(*sum_bytes);
-            blocks.ended_count += u64::from(was_reached && !quota.is_reached);
+            let should_retry = if quota.is_reached {
+                let remaining_bytes = quota.remaining_bytes();
+                quota.credit.review(*sum_bytes, remaining_bytes, || {
+                    self.clients
+                        .channels
+                        .values()
+                        .any(|channel| channel.deliveries.len() > 0)
+                })
+            } else {
+                was_reached
+            };
+            blocks.ended_count += u64::from(should_retry);
         }
         self.monitoring.update_flags();
         false

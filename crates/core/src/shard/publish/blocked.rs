@@ -9,12 +9,15 @@ use crate::api::{ChannelKey, PublishRef, import};
 use crate::delivery::Channel;
 use crate::headers::message_delay_ms;
 use crate::mqtt::TopicPublish;
-use crate::shard::{BlockReason, Shard};
+use crate::shard::Shard;
+use crate::shard::monitoring::{Exemption, PublishBlock};
 use crate::topology::{RoutingKeys, Targets};
 
 /// A worker that polls with `basic.get` may hold no delivery when it publishes its results, so this
 /// many publishes after each request pass a block.
 pub(crate) const EXEMPT_PUBLISHES_PER_GET: u8 = 100;
+/// The number of a channel's oldest deliveries that show which queues it drains.
+const EXAMINED_DELIVERIES_MAX: usize = 1000;
 
 /// A publish that has not been executed. Its body is ignored, and may be missing.
 #[derive(Clone, Copy, Debug)]
@@ -23,40 +26,54 @@ pub enum PendingPublish<'a> {
     Exchange {
         /// The address and the properties.
         publish: &'a PublishRef<'a>,
-        /// Whether the body has at least one byte.
-        has_body: bool,
+        /// The size of the body.
+        body_bytes: u64,
     },
     /// A publish of an MQTT session.
     Topic {
         /// The topic, the flags and the properties.
         publish: &'a TopicPublish<'a>,
-        /// Whether the payload has at least one byte.
-        has_body: bool,
+        /// The size of the payload.
+        body_bytes: u64,
     },
     /// Messages of the stream protocol's publisher with this number.
     Stream(u8),
 }
 
-/// Why a publish must wait.
-#[derive(Clone, Debug)]
-pub struct PublishBlock {
-    /// The text for the publisher.
-    pub reason: BlockReason,
-    /// Whether only the quota of the virtual host stops the publish.
-    pub is_quota: bool,
+impl PendingPublish<'_> {
+    /// Returns the size of the body and the properties, as far as it is known.
+    pub fn bytes(&self) -> u64 {
+        match *self {
+            Self::Exchange {
+                publish,
+                body_bytes,
+            } => publish.properties.len() as u64 + body_bytes,
+            Self::Topic {
+                publish,
+                body_bytes,
+            } => publish.properties.len() as u64 + body_bytes,
+            Self::Stream(_) => 0,
+        }
+    }
 }
 
 impl<'a> From<&'a PublishRef<'a>> for PendingPublish<'a> {
     fn from(publish: &'a PublishRef<'a>) -> Self {
-        let has_body = publish.body_bytes() > 0;
-        Self::Exchange { publish, has_body }
+        let body_bytes = publish.body_bytes();
+        Self::Exchange {
+            publish,
+            body_bytes,
+        }
     }
 }
 
 impl<'a> From<&'a TopicPublish<'a>> for PendingPublish<'a> {
     fn from(publish: &'a TopicPublish<'a>) -> Self {
-        let has_body = publish.payload_bytes() > 0;
-        Self::Topic { publish, has_body }
+        let body_bytes = publish.payload_bytes();
+        Self::Topic {
+            publish,
+            body_bytes,
+        }
     }
 }
 
@@ -69,10 +86,13 @@ impl Shard {
         pending: PendingPublish<'_>,
     ) -> Option<PublishBlock> {
         match pending {
-            PendingPublish::Exchange { publish, has_body } => {
+            PendingPublish::Exchange {
+                publish,
+                body_bytes,
+            } => {
                 let mut targets = std::mem::take(&mut self.targets);
                 let generator = *targets.generator_mut();
-                let block = self.find_exchange_block(connection, publish, has_body, &mut targets);
+                let block = self.find_exchange_block(connection, publish, body_bytes, &mut targets);
                 if block.is_none() {
                     // A random exchange must make the same choice when the publish is executed.
                     *targets.generator_mut() = generator;
@@ -80,9 +100,10 @@ impl Shard {
                 self.targets = targets;
                 block
             }
-            PendingPublish::Topic { publish, has_body } => {
-                self.find_topic_block(connection, publish, has_body)
-            }
+            PendingPublish::Topic {
+                publish,
+                body_bytes,
+            } => self.find_topic_block(connection, publish, body_bytes),
             PendingPublish::Stream(publisher) => {
                 let client = self.streams.clients.get(&connection)?;
                 self.find_queue_block(client.publishers.get(&publisher)?.stream)
@@ -93,7 +114,7 @@ impl Shard {
     /// Returns the block that a message for this queue would meet.
     #[doc(hidden)]
     pub fn find_queue_block(&self, queue: QueueId) -> Option<PublishBlock> {
-        self.find_block_among(std::iter::once(queue))
+        self.find_block_among(std::iter::once(queue), 0)
     }
 
     /// Whether the virtual host's quota blocks publishers.
@@ -102,19 +123,35 @@ impl Shard {
         self.monitoring.quota_block().is_some()
     }
 
-    /// Returns whether a publish may pass a block because its connection receives messages.
-    /// Blocking it could keep a backlog from shrinking, because its acknowledgements would wait.
-    /// `publish_count` is 1, or 0 for the rest of a message that has been counted.
+    /// Returns whether a publish of `bytes` may pass its block, because holding it could keep a
+    /// backlog from shrinking. `bytes` is `None` for the rest of a message that has been counted.
     #[doc(hidden)]
-    pub fn try_pass_block(&mut self, connection: ConnectionId, publish_count: u8) -> bool {
+    pub fn try_pass_block(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: Option<u64>,
+    ) -> bool {
         if let Some(client) = self.streams.clients.get(&connection) {
-            return !client.subscriptions.is_empty();
+            return !client.subscriptions.is_empty() && block.exemption <= Exemption::Acknowledging;
         }
+        block.exemption < Exemption::Nobody
+            && (self.try_exempt_consumer(connection, block, u8::from(bytes.is_some()))
+                || self.try_use_stall_credit(connection, block, bytes))
+    }
+
+    /// Returns whether the block exempts the connection, whose acknowledgements would have to wait.
+    fn try_exempt_consumer(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        publish_count: u8,
+    ) -> bool {
         let Some(state) = self.clients.connections.get(&connection) else {
             return false;
         };
         if let Some(session_ref) = state.session {
-            return self.is_session_consuming(session_ref);
+            return self.is_session_exempt(session_ref, block);
         }
         state.channels.iter().any(|&channel| {
             let key = ChannelKey {
@@ -124,7 +161,7 @@ impl Shard {
             self.clients
                 .channels
                 .get_mut(&key)
-                .is_some_and(|channel| try_exempt_publish(channel, publish_count))
+                .is_some_and(|channel| try_exempt_publish(channel, block, publish_count))
         })
     }
 
@@ -132,7 +169,7 @@ impl Shard {
         &mut self,
         connection: ConnectionId,
         publish: &PublishRef<'_>,
-        has_body: bool,
+        body_bytes: u64,
         targets: &mut Targets,
     ) -> Option<PublishBlock> {
         if publish.exchange == import::EXCHANGE.as_bytes() {
@@ -153,37 +190,40 @@ impl Shard {
             is_delayed,
             targets,
         );
-        self.find_routed_block(targets, &keys, &properties, has_body)
+        self.find_routed_block(targets, &keys, &properties, body_bytes)
     }
 
-    /// Returns the block of the first blocked target or, unless it spares them all, that of the quota.
+    /// Returns the strictest block that a message of `bytes` meets in its targets or, unless it spares
+    /// them all, that of the quota.
     pub(crate) fn find_block_among(
         &self,
         targets: impl Iterator<Item = QueueId>,
+        bytes: u64,
     ) -> Option<PublishBlock> {
+        let mut block = None;
         let mut counts_for_quota = false;
         for id in targets {
-            if let Some(block) = self.monitoring.queue_block(id) {
-                return self.backlog_or_quota_block(Some(block));
-            }
+            block = PublishBlock::stricter(block, self.block_of_queue(id, bytes));
             counts_for_quota = counts_for_quota || !self.is_spared_by_quota(id);
         }
-        counts_for_quota.then(|| self.backlog_or_quota_block(None))?
-    }
-
-    pub(crate) fn backlog_or_quota_block(
-        &self,
-        backlog: Option<&BlockReason>,
-    ) -> Option<PublishBlock> {
-        Some(PublishBlock {
-            reason: BlockReason::clone(backlog.or_else(|| self.monitoring.quota_block())?),
-            is_quota: backlog.is_none(),
-        })
+        if block.is_none() && counts_for_quota {
+            return self.block_of_quota();
+        }
+        block
     }
 }
 
-fn try_exempt_publish(channel: &mut Channel, count: u8) -> bool {
-    if !channel.consumers.is_empty() || channel.deliveries.len() > 0 {
+fn try_exempt_publish(channel: &mut Channel, block: &PublishBlock, count: u8) -> bool {
+    if block.exemption == Exemption::Draining {
+        return channel
+            .deliveries
+            .iter()
+            .take(EXAMINED_DELIVERIES_MAX)
+            .any(|delivery| block.is_caused_by(delivery.queue));
+    }
+    if channel.deliveries.len() > 0
+        || (block.exemption == Exemption::Consuming && !channel.consumers.is_empty())
+    {
         return true;
     }
     let is_exempt = channel.exempt_publish_count > 0;

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Properties, QueueId};
 use crate::mqtt::{SessionTarget, TopicNotes, TopicPublish};
 use crate::publish_rules as rules;
 use crate::shard::Shard;
-use crate::shard::publish::blocked::PublishBlock;
+use crate::shard::monitoring::{Exemption, PublishBlock};
 use crate::shard::queues::QueueRef;
 use crate::topology::{RoutingKeys, Targets};
 
@@ -17,7 +17,7 @@ struct TopicMessage<'a> {
     topic: &'a [u8],
     qos: u8,
     retain: bool,
-    has_body: bool,
+    body_bytes: u64,
 }
 
 impl Shard {
@@ -26,7 +26,7 @@ impl Shard {
         &mut self,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
-        has_body: bool,
+        body_bytes: u64,
     ) -> Option<PublishBlock> {
         let session_ref = self.clients.session_of(connection)?;
         let route = self.cached_or_new_topic_route(session_ref, publish);
@@ -34,7 +34,7 @@ impl Shard {
             topic: publish.topic,
             qos: publish.qos,
             retain: publish.retain,
-            has_body,
+            body_bytes,
         };
         let shared_queues = route.shared_queues.iter().map(|(id, _)| id);
         let queues = route.queues.iter().chain(shared_queues).copied();
@@ -52,7 +52,7 @@ impl Shard {
         targets: &Targets,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-        has_body: bool,
+        body_bytes: u64,
     ) -> Option<PublishBlock> {
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
         let recipients = self
@@ -64,7 +64,7 @@ impl Shard {
             topic: notes.topic,
             qos: notes.qos,
             retain: recipients.should_retain,
-            has_body,
+            body_bytes,
         };
         let queues = targets
             .queues()
@@ -76,10 +76,17 @@ impl Shard {
         self.find_recipient_block(message, queues.copied(), &recipients.sessions)
     }
 
-    pub(crate) fn is_session_consuming(&self, session_ref: QueueRef) -> bool {
-        self.queues
-            .session(session_ref)
-            .is_some_and(|session| session.subscriptions.len() + session.in_flight.len() > 0)
+    pub(crate) fn is_session_exempt(&self, session_ref: QueueRef, block: &PublishBlock) -> bool {
+        let Some(session) = self.queues.session(session_ref) else {
+            return false;
+        };
+        let has_deliveries = session.in_flight.len() > 0;
+        match block.exemption {
+            Exemption::Consuming => has_deliveries || session.subscriptions.len() > 0,
+            Exemption::Acknowledging => has_deliveries,
+            Exemption::Draining => has_deliveries && block.is_caused_by(session_ref.id),
+            Exemption::Nobody => false,
+        }
     }
 
     fn find_recipient_block(
@@ -89,32 +96,40 @@ impl Shard {
         sessions: &[SessionTarget],
     ) -> Option<PublishBlock> {
         if message.retain
-            && !message.has_body
+            && message.body_bytes == 0
             && self.sessions.retained.get(message.topic).is_some()
         {
             return None;
         }
         let sessions = sessions
             .iter()
-            .filter(|target| !self.is_dropped_by_blocked_session(target, message.qos))
+            .filter(|target| !self.is_dropped_by_blocked_session(target, message))
             .map(|target| target.session);
-        let block = self.find_block_among(queues.chain(sessions));
-        if message.retain && message.has_body && block.as_ref().is_none_or(|block| block.is_quota) {
-            return self.backlog_or_quota_block(self.monitoring.retained_block());
+        let block = self.find_block_among(queues.chain(sessions), message.body_bytes);
+        if message.retain && message.body_bytes > 0 {
+            return PublishBlock::stricter(block, self.block_of_retained())
+                .or_else(|| self.block_of_quota());
         }
         block
     }
 
     /// Only blocked sessions are examined, because a lookup would rebuild a dormant session.
-    fn is_dropped_by_blocked_session(&self, target: &SessionTarget, qos: u8) -> bool {
-        self.monitoring.queue_block(target.session).is_some()
+    fn is_dropped_by_blocked_session(
+        &self,
+        target: &SessionTarget,
+        message: TopicMessage<'_>,
+    ) -> bool {
+        message.qos.min(target.options.qos()) == 0
+            && self
+                .block_of_queue(target.session, message.body_bytes)
+                .is_some()
             && self
                 .queues
                 .by_id
                 .get_or_copy(&target.session)
                 .is_some_and(|queue| {
                     rules::drops_while_offline(
-                        qos.min(target.options.qos()),
+                        0,
                         queue.has_consumer_or_mqtt_client(),
                         self.settings.sessions.queue_qos0,
                     )

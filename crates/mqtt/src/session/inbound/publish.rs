@@ -107,7 +107,7 @@ impl Inbound {
             payload: Body::Whole(&[]),
         };
         !is_reserved(self.config.dollar_topics, &topic)
-            && out.must_wait(&message, start.payload_bytes > 0)
+            && out.must_wait(&message, start.payload_bytes as u64)
     }
 
     /// Checks the rules that depend on neither connection state nor permissions.

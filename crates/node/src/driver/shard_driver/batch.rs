@@ -114,14 +114,14 @@ impl Batch<'_> {
         self.state.shard.find_publish_block(connection, pending)
     }
 
-    /// Returns whether a publish may pass a block because its connection receives messages.
-    pub fn try_pass_block(&mut self, connection: ConnectionId) -> bool {
-        self.state.shard.try_pass_block(connection, 1)
-    }
-
-    /// The same for the rest of a message that has begun to arrive.
-    pub fn may_finish_publish(&mut self, connection: ConnectionId) -> bool {
-        self.state.shard.try_pass_block(connection, 0)
+    /// Returns whether a publish may pass its block; see [`Shard::try_pass_block`].
+    pub fn try_pass_block(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: Option<u64>,
+    ) -> bool {
+        self.state.shard.try_pass_block(connection, block, bytes)
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.

@@ -1,0 +1,131 @@
+//! Describes the block that a message meets, and says who may still pass it (ADR 0022).
+
+use menzil_model::{ConnectionId, QueueId};
+
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
+use super::blocks::{BlockReason, block_reason};
+use super::excess::Exemption;
+use crate::shard::Shard;
+
+/// Why a publish must wait.
+#[derive(Clone, Debug)]
+pub struct PublishBlock {
+    /// The text for the publisher.
+    pub reason: BlockReason,
+    /// Whether only the quota of the virtual host stops the publish.
+    pub is_quota: bool,
+    pub(crate) exemption: Exemption,
+    /// The backlog that uses the space, if there is a single one.
+    cause: Option<BacklogId>,
+    /// What the publishes of stalled workers may still add.
+    remaining_bytes: u64,
+}
+
+impl PublishBlock {
+    /// Whether consuming from this queue helps to end the block.
+    pub(crate) fn is_caused_by(&self, queue: QueueId) -> bool {
+        self.is_quota || self.cause == Some(BacklogId::Queue(queue))
+    }
+
+    /// Returns the block that lets fewer publishes pass. A backlog takes precedence over the quota.
+    pub(crate) fn stricter(first: Option<Self>, second: Option<Self>) -> Option<Self> {
+        first.into_iter().chain(second).min_by_key(|block| {
+            let exemption = std::cmp::Reverse(block.exemption);
+            (block.is_quota, exemption, block.remaining_bytes > 0)
+        })
+    }
+}
+
+impl Shard {
+    /// Returns the block that a message of `bytes` meets in a queue of any role.
+    pub(crate) fn block_of_queue(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
+        self.block_of_backlog(BacklogId::Queue(id))
+            .or_else(|| self.block_of_first_message(id, bytes))
+    }
+
+    pub(crate) fn block_of_retained(&self) -> Option<PublishBlock> {
+        self.block_of_backlog(BacklogId::Retained)
+    }
+
+    pub(crate) fn block_of_quota(&self) -> Option<PublishBlock> {
+        let (quota, reason) = self.monitoring.blocks.quota.as_ref()?;
+        quota.is_reached.then(|| PublishBlock {
+            reason: BlockReason::clone(reason),
+            is_quota: true,
+            exemption: quota.excess().exemption(),
+            cause: None,
+            remaining_bytes: quota.remaining_bytes(),
+        })
+    }
+
+    fn block_of_backlog(&self, id: BacklogId) -> Option<PublishBlock> {
+        let blocks = &self.monitoring.blocks;
+        let block = blocks.block_of(id)?;
+        let excess = blocks.excess(id)?;
+        Some(PublishBlock {
+            reason: BlockReason::clone(&block.reason),
+            is_quota: false,
+            exemption: excess.exemption(),
+            cause: Some(block.cause),
+            remaining_bytes: excess.remaining_bytes(),
+        })
+    }
+
+    /// An empty backlog has no weight, so ever new ones could fill the disk with one message each.
+    fn block_of_first_message(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
+        let blocks = &self.monitoring.blocks;
+        if blocks.blocked_count == 0 || id.is_backlog() {
+            return None;
+        }
+        let exemption = blocks
+            .known
+            .first_message_exemption(blocks.pressure.disk, bytes + ENTRY_BYTES)?;
+        let measurement = Measurement::of(&self.queues.by_id, id);
+        if !measurement.is_empty() || measurement.has_consumer || measurement.removed_count > 0 {
+            return None;
+        }
+        let name = BacklogName::of(&self.queues.by_id, BacklogId::Queue(id))?;
+        Some(PublishBlock {
+            reason: block_reason(format!(
+                "low on disk: many backlogs are using up the space, and {name} has no consumer"
+            )),
+            is_quota: false,
+            exemption,
+            cause: None,
+            remaining_bytes: 0,
+        })
+    }
+
+    /// Whether dead letters and due delayed messages must wait before they enter this queue.
+    #[inline]
+    pub(crate) fn holds_back_forwarded(&self, id: QueueId) -> bool {
+        let blocks = &self.monitoring.blocks;
+        blocks.blocked_count > 0
+            && blocks
+                .excess(BacklogId::Queue(id))
+                .is_some_and(|excess| excess.remaining_bytes() == 0)
+    }
+
+    /// Returns whether a publish may pass because the cause of its block has stalled. `bytes` is
+    /// `None` for the rest of a message.
+    pub(crate) fn try_use_stall_credit(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: Option<u64>,
+    ) -> bool {
+        let charged_bytes = bytes.unwrap_or_default() + ENTRY_BYTES;
+        if charged_bytes > block.remaining_bytes {
+            return false;
+        }
+        let blocks = &mut self.monitoring.blocks;
+        let credit = match block.cause {
+            Some(cause) => blocks.block_of_mut(cause).map(|block| &mut block.credit),
+            None => blocks.quota.as_mut().map(|(quota, _)| &mut quota.credit),
+        };
+        credit.is_some_and(|credit| {
+            (bytes.is_none() && credit.was_used_by(connection))
+                || credit.try_use(connection, charged_bytes)
+        })
+    }
+}
