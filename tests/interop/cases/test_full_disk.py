@@ -192,9 +192,11 @@ def test_space_that_somebody_else_took_and_gave_back(node, small_disk, until):
 def test_the_alarm_comes_before_the_disk_is_full_and_a_purge_ends_it(node, small_disk, until):
     declare(node)
     publisher = Publisher(node)
-    # A connection that also consumes is only throttled before the alarm.
-    publisher.conn.call(publisher.channel, "queue.declare", queue="idle", exclusive=True)
-    publisher.conn.call(publisher.channel, "basic.consume", queue="idle", consumer_tag="c")
+    # A connection that holds a delivery of the queue is only throttled before the alarm.
+    publisher.publish()
+    while not publisher.acked:
+        publisher.note(publisher.conn.read())
+    publisher.conn.call(publisher.channel, "basic.get", queue="q")
     while not publisher.blocked:
         publisher.publish()
         publisher.note(publisher.conn.read())
