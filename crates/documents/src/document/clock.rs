@@ -49,6 +49,20 @@ impl DeviceClock {
         }
     }
 
+    /// Whether a time is in an hour that occurs twice, and too late for its arrival to decide which.
+    pub(crate) fn is_ambiguous(&self, time: i64, received_at: u64) -> bool {
+        const LATENESS_MS_MIN: u64 = 300_000;
+        if let Some(NamedZone { zone, .. }) = &self.zone
+            && time.abs_diff(received_at.cast_signed()) >= LATENESS_MS_MIN
+            && let Ok(time) = Timestamp::from_millisecond(time)
+        {
+            return zone
+                .to_ambiguous_timestamp(zone.to_datetime(time))
+                .is_ambiguous();
+        }
+        false
+    }
+
     /// Reads a time. The error is the text for the document's field `_time_error`.
     pub(crate) fn read(&self, leaf: Leaf<'_>, received_at: u64) -> Result<i64, &'static str> {
         let time = self.parse(leaf, received_at).ok_or("unreadable")?;

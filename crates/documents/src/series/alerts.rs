@@ -23,6 +23,7 @@ mod run;
 mod silence;
 mod span;
 mod state;
+mod stated;
 mod succession;
 mod table;
 mod uncounted;

@@ -64,6 +64,8 @@ pub struct ShardDriver {
     pub name: Name,
     /// The shard's commit progress in the journal.
     pub commit_progress: ShardCommitProgress,
+    /// When this node began to run the shard.
+    pub started_at: std::time::Instant,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
     blocks: blocks::BlockState,
@@ -155,6 +157,7 @@ impl ShardDriver {
             transient_identity: shard.ensure_transient_identity((entropy() >> u64::BITS) as u64),
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             commit_progress,
+            started_at: std::time::Instant::now(),
             state: TimedMutex::new(State {
                 shard,
                 connections: Map::default(),

@@ -409,7 +409,8 @@ def test_readings_that_wait_for_the_database_are_no_silence(node, postgres):
         assert not any(begin < arrival < begin + 1000 for arrival in arrivals)
 
 
-def test_a_silence_that_ends_while_the_database_is_down_is_reported(node, postgres):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_silence_that_ends_while_the_database_is_down_is_reported(node, postgres, restarts):
     own = start(node, {"ingest_url": postgres.url}, alerts=[DEAD])
     send(own, by_minute("other", [4]))
     until(lambda: excursions(own.api(), "dead"))
@@ -417,6 +418,8 @@ def test_a_silence_that_ends_while_the_database_is_down_is_reported(node, postgr
     send(own, by_minute("a", [4]))
     time.sleep(10)
     send(own, by_minute("a", [4], first=5))
+    if restarts:
+        own.crash()
     postgres.start()
     until(lambda: any(end for _, _, end, _ in excursions(own.api(), "dead", topic="cold/a")))
 
@@ -443,6 +446,28 @@ def test_replaced_times_may_be_uneven_and_local(node):
         send(own, [reading("van", f"2000-01-01T{clock}:00", celsius)])
     [one] = own.api().get(f"{AT}/excursions")["excursions"]
     assert (one["start"], one["end"] - one["start"]) == (946_684_800_000, 62 * MINUTE)
+
+
+@pytest.mark.parametrize("place", ["_senml", "_headers.ts", "_time"])
+def test_a_replaced_time_is_found_wherever_the_rule_reads_it(node, place):
+    options = {"senml": True, "time_field": None} if place == "_senml" else {"time_field": place, "keep_headers": True}
+    own = start(node, **options)
+    conn = own.amqp()
+    conn.channel(1)
+    for minute, celsius in enumerate([4, *[14] * 7, 4]):
+        ts = 946_684_800 + minute * 60
+        body = [{"n": "celsius", "t": ts, "v": celsius}] if place == "_senml" else {"celsius": celsius, "_time": ts}
+        conn.publish(1, "amq.topic", "cold.van", json.dumps(body).encode(), {"headers": {"ts": ts}})
+    until(lambda: [(one["start"], one["end"]) for one in own.api().get(f"{AT}/excursions")["excursions"]]
+          == [(946_684_860_000, 946_685_280_000)])
+
+
+def test_a_short_excursion_in_the_repeated_hour_of_a_backlog_is_reported(node):
+    own = start(node, timezone="Europe/Berlin")
+    values = [*[4] * 80, *[14] * 7, *[4] * 33]
+    send(own, [reading("van", f"2025-10-26T02:{minute % 60:02}:00", value) for minute, value in enumerate(values)])
+    [one] = own.api().get(f"{AT}/excursions")["excursions"]
+    assert one["end"] - one["start"] == 7 * MINUTE
 
 
 def test_a_rule_that_leaves_out_the_field_of_another_rules_alert_is_a_finding(node):

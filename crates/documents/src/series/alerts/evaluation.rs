@@ -17,10 +17,9 @@ use super::neighbours::{self, Lookup, NO_SERIES};
 use super::run::Run;
 use super::span::Span;
 use super::state::AlertState;
-use super::upload::replaced_time;
+use super::stated::StatedTimes;
 use crate::Error;
 use crate::document::Row;
-use crate::series::reading_rule::ReadingRule;
 use crate::series::state::State;
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
@@ -40,10 +39,9 @@ pub(in crate::series) struct Evaluator {
     readings: Vec<(usize, Reading)>,
     /// The positions of the series that have a reading beyond a limit, each with its number.
     out_of_range: BTreeSet<(usize, u64)>,
-    rules: Vec<ReadingRule>,
-    time_fields: Vec<String>,
+    stated_times: StatedTimes,
     /// The times that devices have stated and that were not usable, by document.
-    replaced_times: HashMap<i64, i64>,
+    doubtful_times: HashMap<i64, i64>,
 }
 
 /// The topic and field of some new readings.
@@ -89,13 +87,7 @@ impl Evaluator {
         Self {
             limits,
             checked_id: alerts.checked_id.cast_signed(),
-            rules: state
-                .details
-                .rules
-                .rules_of(u64::MAX)
-                .unwrap_or_default()
-                .to_vec(),
-            time_fields: state.time_fields(u64::MAX).to_vec(),
+            stated_times: StatedTimes::new(state),
             ..Self::default()
         }
     }
@@ -122,10 +114,8 @@ impl Evaluator {
         }
         if has_limit {
             self.readings.push((position, reading));
-            if reading.time == row.received_at.cast_signed()
-                && let Some(time) = replaced_time(row, &self.rules, &self.time_fields)
-            {
-                self.replaced_times.insert(reading.id, time);
+            if let Some(time) = self.stated_times.find_doubtful(row, reading.time) {
+                self.doubtful_times.insert(reading.id, time);
             }
         }
     }
@@ -141,7 +131,7 @@ impl Evaluator {
         let Some(&(_, last)) = self.readings.last() else {
             return Ok(());
         };
-        let replaced_times = std::mem::take(&mut self.replaced_times);
+        let doubtful_times = std::mem::take(&mut self.doubtful_times);
         let mut candidates = self.take_candidates(tables, sources)?;
         let names: Vec<_> = candidates
             .iter()
@@ -183,7 +173,7 @@ impl Evaluator {
             let open = check.take_streaks();
             runs.extend(check.check_clock(stored, alerts));
             streaks.extend(check.streak(open));
-            uploads.extend(check.uploads(upload, &replaced_times));
+            uploads.extend(check.uploads(upload, &doubtful_times));
             !check.clock.is_wrong
         });
         let mut lookups: Vec<_> = checks.iter().map(Check::lookup).collect();

@@ -3,14 +3,10 @@
 //! An *upload* is a set of readings out of range, between whose stated times no reading in range has
 //! arrived since the first of them. It needs no stored readings, and the clock's offset is irrelevant.
 
-use std::ops::Range;
-
 use serde::{Deserialize, Serialize};
 
 use super::definition::{Condition, Definition};
 use super::span::Span;
-use crate::document::{Row, leaves};
-use crate::series::reading_rule::ReadingRule;
 use crate::series::summary::Reading;
 
 /// An upload is over after this time without a reading out of range.
@@ -23,8 +19,6 @@ const YEAR_2000: i64 = 946_684_800_000;
 const UPTIME_GAP_MS_MAX: i64 = 3_600_000;
 /// So is a gap above this that is a thousand times the pause between the arrivals.
 const UPTIME_GAP_MS_MIN: i64 = 950_000;
-/// The stated times that are compared: those from the year 1900 to the year 9999.
-const TIMES: Range<i64> = -2_208_988_800_000..253_370_764_800_000;
 /// This many evenly spaced readings count even if stored readings in range lie between them.
 const REGULAR_COUNT_MIN: i64 = 10;
 /// Readings that are further apart are more likely separate events, such as defrosting.
@@ -206,25 +200,4 @@ impl Upload {
             ..self.span
         }
     }
-}
-
-/// Returns the time in a document's payload, if the arrival time has replaced it.
-pub(super) fn replaced_time(
-    row: &Row,
-    rules: &[ReadingRule],
-    time_fields: &[String],
-) -> Option<i64> {
-    if time_fields.is_empty() || !row.doc.contains("\"_time_error\"") {
-        return None;
-    }
-    let clock = ReadingRule::find(rules, row)
-        .map(|rule| rule.clock.clone())
-        .unwrap_or_default();
-    let mut time = None;
-    leaves::for_each_leaf(&row.doc, &mut String::new(), &mut |path, leaf| {
-        if time_fields.iter().any(|field| field == path) {
-            time = time.max(clock.parse(leaf, row.received_at));
-        }
-    });
-    time.filter(|time| TIMES.contains(time))
 }

@@ -39,11 +39,11 @@ impl<'a> Check<'a> {
         Some(row)
     }
 
-    /// Call it after the clock has been checked. `replaced_times` has stated times by document.
+    /// Call it after the clock has been checked. `doubtful_times` has stated times by document.
     pub(super) fn uploads(
         &self,
         row: Option<Run>,
-        replaced_times: &HashMap<i64, i64>,
+        doubtful_times: &HashMap<i64, i64>,
     ) -> Option<Uploads<'a>> {
         let for_seconds = self.definition.for_seconds;
         let mut readings = self.series.readings.clone();
@@ -52,14 +52,16 @@ impl<'a> Check<'a> {
         let mut last = row.as_ref().and_then(|row| row.upload.as_deref().copied());
         for mut reading in readings {
             let sorted_time = reading.capped_time();
-            reading.time = *replaced_times.get(&reading.id).unwrap_or(&reading.time);
+            reading.time = *doubtful_times.get(&reading.id).unwrap_or(&reading.time);
             if !self.is_out_of_range(reading) {
                 if let Some(upload) = &mut last {
                     upload.interrupt(reading);
                 }
                 continue;
             }
-            let is_doubtful = self.clock.is_wrong || reading.time != sorted_time;
+            let is_doubtful = self.clock.is_wrong
+                || reading.time != sorted_time
+                || doubtful_times.contains_key(&reading.id);
             finished.extend(
                 last.take_if(|upload| !upload.try_extend(reading, is_doubtful, self.definition)),
             );
