@@ -164,7 +164,11 @@ impl LastCheckpoint {
             && unneeded.max(growth_bytes)
                 >= checkpoint_cost_bytes.max(node.settings.segment_bytes.0 / 2)
             && age_ms >= self.took_ms;
-        has_grown || is_due_early || is_old || frees_space || is_urgent
+        // Only a checkpoint finds out that a follower or a snapshot no longer needs the log.
+        let may_release_log = node.cluster.is_some()
+            && node.journal.is_short_of_space()
+            && age_ms >= LOG_RELEASE_AGE_MS.max(self.took_ms * EARLY_PAUSE_FACTOR);
+        has_grown || is_due_early || is_old || frees_space || is_urgent || may_release_log
     }
 
     /// Releases the disk space of spare segments that recent traffic did not need.
@@ -359,5 +363,6 @@ const EARLY_PAUSE_FACTOR: u64 = 10;
 const DISK_ALARM_AGE_MS_MAX: u64 = 1000;
 /// The longest time that reclaimable space waits for the checkpoint that frees it.
 const RECLAIM_AGE_MS: u64 = 3000;
+const LOG_RELEASE_AGE_MS: u64 = 10_000;
 const TRIM_EVERY_MS: u64 = 10_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
