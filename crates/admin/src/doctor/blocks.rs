@@ -59,6 +59,12 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     } else {
         format!("its messages go on to {cause}, which")
     };
+    let forwarded = if blocked.holds_back_forwarded {
+        " Any dead letters for it wait in their queues, where they count as unacknowledged, until it \
+         shrinks."
+    } else {
+        ""
+    };
     let others = match blocked_count {
         0 | 1 => String::new(),
         count => format!(
@@ -68,7 +74,7 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     };
     let text = format!(
         "Publishers to {} are blocked, because {resource} is low and {subject} has grown to \
-         about {}.{others}",
+         about {}.{forwarded}{others}",
         blocked.backlog.describe(quote),
         format_size(blocked.bytes)
     );

@@ -1,10 +1,10 @@
 //! Which backlogs are blocked near a limit or at the quota, and when they resume.
 
 use menzil_core::{
-    BacklogReview, Body, PendingPublish, Pressure, PublishRef, Request, ShardSettings, Stage,
-    Weights,
+    BacklogReview, Body, PendingPublish, Pressure, PublishRef, Rejection, Request, ShardSettings,
+    Stage, Weights,
 };
-use menzil_model::{ConnectionId, Table, Value};
+use menzil_model::{ConnectionId, DeliveryTag, Table, Value};
 
 use crate::delays::delayed;
 use crate::support::{World, arguments, key, name};
@@ -388,7 +388,7 @@ fn ever_new_queues_with_one_message_each_are_stopped() {
 
 #[test]
 fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
-    for (quota, step_count) in [(None, 2), (Some(4 << 20), 1)] {
+    for quota in [None, Some(4 << 20)] {
         let pressure = quota.map_or(LOW_DISK, |_| Pressure::default());
         let mut world = world_with(&["tasks"], pressure);
         world.shard.set_quota(quota);
@@ -419,7 +419,7 @@ fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
                 finished_count += 1;
             }
         }
-        assert_eq!(flooded_count, step_count, "{quota:?}");
+        assert_eq!(flooded_count, 1, "{quota:?}");
         assert!(finished_count > 200, "{quota:?}: {finished_count}");
     }
 }
@@ -453,6 +453,35 @@ fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
         received.extend(settle(&mut world));
         assert!(received == bodies, "{} dead letters", received.len());
     }
+}
+
+#[test]
+fn a_work_queue_and_its_retry_queue_do_not_wait_for_each_other() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_dead_lettering("work", "retry", &[]);
+    world.declare_dead_lettering("retry", "work", &[("x-message-ttl", Value::I32(1000))]);
+    feed(&mut world, "work", 300);
+    world.shard.set_pressure(LOW_DISK);
+    world.consume(key(1, 1), "work", "worker");
+    for tag in 1..=300 {
+        let reject = Request::Reject {
+            delivery_tag: DeliveryTag(tag),
+            multiple: false,
+            requeue: false,
+            method: Rejection::Reject,
+        };
+        world.request(key(1, 1), reject);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'retry'", "queue 'work'"]);
+    let mut last_tag = 300;
+    for _ in 0..100 {
+        review(&mut world);
+        for _delivery in world.tick(1000) {
+            last_tag += 1;
+            world.ack(key(1, 1), last_tag);
+        }
+    }
+    assert_eq!(last_tag, 600);
 }
 
 #[test]

@@ -149,6 +149,16 @@ def test_consumers_refusals_and_deletions_do_not_wait(node):
     assert puback(broker.mqtt(level=5, user="ada", password="pw"), "t") == NOT_AUTHORIZED
 
 
+def test_a_celery_task_that_another_task_submits_does_not_wait(node):
+    broker = node()
+    block(broker.api())
+    conn = amqp(broker)
+    conn.publish(1, "", "full", b"next", {"headers": {"parent_id": "c1b7"}})
+    await_confirms(conn, 1)
+    conn.publish(1, "", "full", b"first", {"headers": {"parent_id": None}})
+    expect_blocked(conn)
+
+
 def test_a_publish_that_awaits_a_backend_is_blocked_until_its_route_changes(node, backend):
     broker = node(backend.settings, auth_backends="internal,http")
     api, ada = broker.api(), {"user": "ada", "password": "pw"}

@@ -100,14 +100,6 @@ impl TrackedBacklog {
         self.growth.update(&measurement);
     }
 
-    fn excess_bytes(&self) -> u64 {
-        self.block.as_ref().map_or(0, |block| {
-            self.growth
-                .bytes(block.resource)
-                .saturating_sub(block.bytes)
-        })
-    }
-
     /// Blocks the backlog if it is blamed for more than the headroom. Returns whether a block began.
     pub(super) fn block_if_blamed(
         &mut self,
@@ -178,15 +170,21 @@ impl Blocks {
 
     /// Returns the excess of a blocked backlog, which includes that of its cause.
     pub(super) fn excess(&self, id: BacklogId) -> Option<Excess> {
+        let mut excess = self.own_excess(id)?;
+        let cause = self.block_of(id)?.cause;
+        if cause != id {
+            excess.bytes += self.own_excess(cause).map_or(0, |other| other.bytes);
+        }
+        Some(excess)
+    }
+
+    pub(super) fn own_excess(&self, id: BacklogId) -> Option<Excess> {
         let tracked = self.tracked.get(&id)?;
         let block = tracked.block.as_deref()?;
-        let mut bytes = tracked.excess_bytes();
-        if block.cause != id {
-            bytes += self
-                .tracked
-                .get(&block.cause)
-                .map_or(0, TrackedBacklog::excess_bytes);
-        }
+        let bytes = tracked
+            .growth
+            .bytes(block.resource)
+            .saturating_sub(block.bytes);
         let count = self
             .known
             .taken_count(block.resource)

@@ -15,6 +15,8 @@ pub struct PublishBlock {
     /// Whether only the quota of the virtual host stops the publish.
     pub is_quota: bool,
     pub(crate) exemption: Exemption,
+    /// Whether the message says that a running task has sent it.
+    pub(crate) is_subtask: bool,
     /// The backlog that uses the space, if there is a single one.
     cause: Option<BacklogId>,
     /// What the publishes of stalled workers may still add.
@@ -52,6 +54,7 @@ impl Shard {
         quota.is_reached.then(|| PublishBlock {
             reason: BlockReason::clone(reason),
             is_quota: true,
+            is_subtask: false,
             exemption: quota.excess().exemption(),
             cause: None,
             remaining_bytes: quota.remaining_bytes(),
@@ -65,6 +68,7 @@ impl Shard {
         Some(PublishBlock {
             reason: BlockReason::clone(&block.reason),
             is_quota: false,
+            is_subtask: false,
             exemption: excess.exemption(),
             cause: Some(block.cause),
             remaining_bytes: excess.remaining_bytes(),
@@ -90,20 +94,38 @@ impl Shard {
                 "low on disk: many backlogs are using up the space, and {name} has no consumer"
             )),
             is_quota: false,
+            is_subtask: false,
             exemption,
             cause: None,
             remaining_bytes: 0,
         })
     }
 
-    /// Whether dead letters and due delayed messages must wait before they enter this queue.
+    /// Whether dead letters and due delayed messages must wait before they enter this queue. Those for
+    /// a queue whose own dead letters wait do not, because the two queues may wait for each other.
     #[inline]
     pub(crate) fn holds_back_forwarded(&self, id: QueueId) -> bool {
         let blocks = &self.monitoring.blocks;
         blocks.blocked_count > 0
             && blocks
-                .excess(BacklogId::Queue(id))
+                .own_excess(BacklogId::Queue(id))
                 .is_some_and(|excess| excess.remaining_bytes() == 0)
+            && self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| queue.pending_dead_letters.is_none())
+    }
+
+    /// Whether the block exempts a message that a worker sends while it processes a delivery.
+    pub(crate) fn exempts_subtask(&self, block: &PublishBlock) -> bool {
+        let tracked = &self.monitoring.blocks.tracked;
+        block.exemption < Exemption::Draining
+            || block.is_quota
+            || block
+                .cause
+                .and_then(|cause| tracked.get(&cause))
+                .is_some_and(|cause| cause.growth.is_drained)
     }
 
     /// Returns whether a publish may pass because the cause of its block has stalled. `bytes` is
@@ -114,8 +136,8 @@ impl Shard {
         block: &PublishBlock,
         bytes: Option<u64>,
     ) -> bool {
-        let charged_bytes = bytes.unwrap_or_default() + ENTRY_BYTES;
-        if charged_bytes > block.remaining_bytes {
+        let charged_bytes = bytes.unwrap_or_default();
+        if charged_bytes >= block.remaining_bytes {
             return false;
         }
         let blocks = &mut self.monitoring.blocks;
@@ -124,7 +146,7 @@ impl Shard {
             None => blocks.quota.as_mut().map(|(quota, _)| &mut quota.credit),
         };
         credit.is_some_and(|credit| {
-            (bytes.is_none() && credit.was_used_by(connection))
+            (bytes.is_none() && credit.is_held_by(connection))
                 || credit.try_use(connection, charged_bytes)
         })
     }

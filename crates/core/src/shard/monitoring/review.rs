@@ -28,6 +28,8 @@ pub struct BlockedBacklog {
     pub resource: Resource,
     /// How much of the resource `cause` uses.
     pub bytes: u64,
+    /// Whether dead letters and due delayed messages wait for the backlog too.
+    pub holds_back_forwarded: bool,
 }
 
 /// The progress and the result of one review of a shard's tracked backlogs.
@@ -267,6 +269,7 @@ impl Shard {
                 cause,
                 resource: block.resource,
                 bytes,
+                holds_back_forwarded: matches!(id, BacklogId::Queue(queue) if self.holds_back_forwarded(queue)),
             });
             largest.sort_by_key(|blocked| Reverse(blocked.bytes));
             largest.truncate(NAMED_MAX);

@@ -3,7 +3,8 @@
 //! The driver asks before it executes a publish, and keeps the publish in its input if it must
 //! wait. The question stores nothing, and can be asked before the body has arrived.
 
-use menzil_model::{ConnectionId, Properties, QueueId};
+use menzil_model::table::Fields;
+use menzil_model::{ConnectionId, Properties, QueueId, Value};
 
 use crate::api::{ChannelKey, PublishRef, import};
 use crate::delivery::Channel;
@@ -137,6 +138,7 @@ impl Shard {
         }
         block.exemption < Exemption::Nobody
             && (self.try_exempt_consumer(connection, block, u8::from(bytes.is_some()))
+                || (block.is_subtask && self.exempts_subtask(block))
                 || self.try_use_stall_credit(connection, block, bytes))
     }
 
@@ -190,7 +192,9 @@ impl Shard {
             is_delayed,
             targets,
         );
-        self.find_routed_block(targets, &keys, &properties, body_bytes)
+        let mut block = self.find_routed_block(targets, &keys, &properties, body_bytes)?;
+        block.is_subtask = is_subtask(&properties);
+        Some(block)
     }
 
     /// Returns the strictest block that a message of `bytes` meets in its targets or, unless it spares
@@ -211,6 +215,13 @@ impl Shard {
         }
         block
     }
+}
+
+/// Celery sets `parent_id` in what a running task submits, such as a retry or the next task of a
+/// chain. The worker sends that on a connection that does not consume.
+fn is_subtask(properties: &Properties<'_>) -> bool {
+    Fields::of(properties.headers.unwrap_or_default())
+        .any(|(name, value)| name == b"parent_id" && matches!(value, Value::LongString(_)))
 }
 
 fn try_exempt_publish(channel: &mut Channel, block: &PublishBlock, count: u8) -> bool {
