@@ -18,6 +18,8 @@ pub(crate) struct Downtime {
     /// When the node was last found to accept messages.
     accepted_at: Option<i64>,
     total_ms: i64,
+    /// When the last interruption had certainly begun.
+    pub(super) interrupted_at: i64,
 }
 
 impl Downtime {
@@ -30,6 +32,7 @@ impl Downtime {
         let gap = (now - self.accepted_at.replace(now).unwrap_or(now)).abs();
         if gap > INTERRUPTION_MS_MIN {
             self.total_ms += gap;
+            self.interrupted_at = now - gap + INTERRUPTION_MS_MIN / 2;
         }
         Some(self.total_ms)
     }

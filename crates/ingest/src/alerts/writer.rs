@@ -204,11 +204,11 @@ impl AlertWriter {
         if self.next_review.is_none_or(|next| began >= next + delay) {
             coverage.to = coverage.to.min(oldest_waiting_arrival(target));
             // Messages from before an interruption show by their arrivals that the broker was running.
-            // Whether it ran in a longer pause before its last start is unknown, so that counts too.
+            // Whether it ran in a longer pause before the last one is unknown, so that counts too.
             let pause = coverage.to - (cursor.last_id / 1000).cast_signed();
             if coverage.to < coverage.from
                 && shortest_silence.is_some_and(|length| {
-                    pause.abs() < length / 2 || precedes_start(target, coverage.to)
+                    pause.abs() < length / 2 || precedes_last_interruption(target, coverage.to)
                 })
                 && let Some(from) = self.state.as_ref().and_then(AlertState::covered_from)
             {
@@ -309,10 +309,11 @@ fn with_status<T>(target: &Target<'_>, change: impl FnOnce(&mut AlertStatus) -> 
     change(target.alerts.lock().entry(target.backlog.id).or_default())
 }
 
-/// Whether a time is before this node began to run the virtual host.
-fn precedes_start(target: &Target<'_>, time: i64) -> bool {
+/// Whether a time is before this node began to run the virtual host, or before its last downtime.
+fn precedes_last_interruption(target: &Target<'_>, time: i64) -> bool {
     let age_ms = target.now_ms().saturating_sub(time.cast_unsigned());
     Duration::from_millis(age_ms) > target.shard.started_at.elapsed()
+        || time < target.ingest.downtime.lock().interrupted_at
 }
 
 /// Returns the arrival time of the oldest message that is not yet stored, or `i64::MAX`.

@@ -470,6 +470,31 @@ def test_a_short_excursion_in_the_repeated_hour_of_a_backlog_is_reported(node):
     assert one["end"] - one["start"] == 7 * MINUTE
 
 
+@pytest.mark.parametrize("first_minute", [0, 6], ids=["before the start", "while firing"])
+def test_a_backlog_with_replaced_times_does_not_hide_current_readings(node, first_minute):
+    own = start(node, alerts=[WARM | {"for_seconds": 5}])
+
+    def ends():
+        return [one["end"] for one in own.api().get(f"{AT}/excursions")["excursions"]]
+
+    for minute in range(9):
+        send(own, [reading("van", int(time.time() * 1000), 12)])
+        ends()
+        if minute >= first_minute:
+            send(own, [reading("van", 946_684_800 + minute * 60, 4)])
+        time.sleep(1)
+    assert ends().count(None) == 1
+    send(own, [reading("van", int(time.time() * 1000), 4)])
+    assert None not in ends()
+
+
+@pytest.mark.parametrize("step", [3602, 300_000], ids=["hourly", "milliseconds"])
+def test_a_backlog_with_times_since_a_boot_is_reported(node, step):
+    own = start(node)
+    send(own, [reading("van", number * step, value) for number, value in enumerate([4, 12, 14, 12, 4])])
+    assert [one["peak"] for one in own.api().get(f"{AT}/excursions")["excursions"]] == [14]
+
+
 def test_a_rule_that_leaves_out_the_field_of_another_rules_alert_is_a_finding(node):
     own = start(node)
     send(own, by_minute("a", [4] * 100))

@@ -11,13 +11,15 @@ use crate::series::summary::Reading;
 
 /// An upload is over after this time without a reading out of range.
 pub(super) const PAUSE_MS_MAX: i64 = 3_600_000;
+/// After this time without a current reading, a backlog among them is taken for a reset clock.
+const MIXED_PAUSE_MS_MAX: i64 = 900_000;
 /// Stated times that are further apart belong to different uploads.
 const GAP_MS_MAX: i64 = 86_400_000;
 /// An earlier time can be milliseconds since a boot that were read as seconds.
 const YEAR_2000: i64 = 946_684_800_000;
-/// In such times, a gap that is longer than this is taken for a thousandth of its length.
-const UPTIME_GAP_MS_MAX: i64 = 3_600_000;
-/// So is a gap above this that is a thousand times the pause between the arrivals.
+/// Such times may be this far apart, which is an hour if they are milliseconds.
+const UPTIME_GAP_MS_MAX: i64 = 3_600_000_000;
+/// They are current readings if a gap above this is a thousand times the pause between the arrivals.
 const UPTIME_GAP_MS_MIN: i64 = 950_000;
 /// This many evenly spaced readings count even if stored readings in range lie between them.
 const REGULAR_COUNT_MIN: i64 = 10;
@@ -48,7 +50,21 @@ pub(super) struct Upload {
     is_interrupted: bool,
     /// Whether the series has any of the readings in the order of arrival.
     pub(super) is_doubtful: bool,
+    #[serde(default)]
+    pub(super) mixing: Mixing,
     pub(super) report: Report,
+}
+
+/// Whether a backlog in range, whose times were replaced, has arrived among current readings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Mixing {
+    #[default]
+    None,
+    /// Such a reading has arrived, but the clock may have been reset instead.
+    Possible,
+    /// A current reading out of range has followed it, so it has split the series' own run.
+    Certain,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -75,7 +91,17 @@ impl Upload {
             stepped_ms: 0,
             is_interrupted: false,
             is_doubtful,
+            mixing: Mixing::None,
             report: Report::None,
+        }
+    }
+
+    /// Returns an upload with the readings of an open run.
+    pub(super) fn of_run(span: Span) -> Self {
+        Self {
+            span,
+            newest: span.last,
+            ..Self::new(span.first, false)
         }
     }
 
@@ -102,12 +128,14 @@ impl Upload {
             && self.newest.time == span.last.time
             && time < span.last.time
             && gap <= 0;
-        let counts_milliseconds =
-            gap > UPTIME_GAP_MS_MIN && (gap / 1000 - pause_ms).abs() < pause_ms / 16;
-        let is_uptime = time < YEAR_2000 && (gap > UPTIME_GAP_MS_MAX || counts_milliseconds);
-        if gap > GAP_MS_MAX
-            || is_uptime
+        let is_too_far = if time < YEAR_2000 {
+            gap > UPTIME_GAP_MS_MAX || counts_milliseconds(gap, pause_ms)
+        } else {
+            gap > GAP_MS_MAX
+        };
+        if is_too_far
             || has_restarted
+            || (self.mixing == Mixing::Possible && matches!(self.report, Report::Run(_)))
             || pause_ms > PAUSE_MS_MAX
             || self.before.is_some_and(|before| time <= before)
             || span.end.is_some_and(|end| time >= end.time)
@@ -121,6 +149,13 @@ impl Upload {
         }
         if condition.is_beyond(reading.value, span.peak.value) {
             span.peak = reading;
+            if self.report == Report::Covered {
+                self.report = Report::None;
+            }
+        }
+        if self.mixing == Mixing::Possible && !is_doubtful && span.end.is_none() {
+            self.mixing = Mixing::Certain;
+            self.is_interrupted = false;
             if self.report == Report::Covered {
                 self.report = Report::None;
             }
@@ -156,7 +191,14 @@ impl Upload {
     }
 
     /// Records a reading in range. One within the span keeps it from growing in both directions.
-    pub(super) fn interrupt(&mut self, reading: Reading) {
+    pub(super) fn interrupt(&mut self, reading: Reading, is_replaced: bool) {
+        if is_replaced && !self.is_doubtful && reading.time < self.span.first.time {
+            let pause_ms = (reading.id - self.newest.id) / 1000;
+            if self.mixing == Mixing::Certain && pause_ms < MIXED_PAUSE_MS_MAX {
+                return;
+            }
+            self.mixing = Mixing::Possible;
+        }
         self.is_interrupted = true;
         let span = &mut self.span;
         if reading.time <= span.last.time {
@@ -170,6 +212,9 @@ impl Upload {
     /// Whether it must be reported, unless another excursion covers it.
     pub(super) fn is_excursion(&self, for_seconds: u64) -> bool {
         let span_ms = self.span.last.time - self.span.first.time;
+        if self.mixing == Mixing::Certain {
+            return span_ms / 1000 >= for_seconds.cast_signed();
+        }
         let mut duration = span_ms.min(self.regular_ms);
         if self.is_doubtful {
             duration = duration.max(span_ms - self.stepped_ms);
@@ -186,6 +231,9 @@ impl Upload {
         if condition.is_beyond(self.span.peak.value, other.peak.value) {
             return false;
         }
+        if self.mixing == Mixing::Certain {
+            return other.end.is_none();
+        }
         let ids = || other.readings_out_of_range().map(|reading| reading.id);
         (ids().any(|id| id >= self.first_id) && ids().any(|id| id <= self.newest.id))
             || (other.first.time <= self.span.last.time && other.last.time >= self.span.first.time)
@@ -200,4 +248,15 @@ impl Upload {
             ..self.span
         }
     }
+}
+
+/// Whether a gap between two times is about a thousand times the pause between their arrivals. For a
+/// short pause it must match closely, because a backlog can arrive at that speed.
+fn counts_milliseconds(gap: i64, pause_ms: i64) -> bool {
+    let tolerance_ms = if pause_ms > 3600 {
+        pause_ms / 2
+    } else {
+        pause_ms / 16
+    };
+    gap > UPTIME_GAP_MS_MIN && (gap / 1000 - pause_ms).abs() < tolerance_ms
 }

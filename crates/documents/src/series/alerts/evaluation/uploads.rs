@@ -11,7 +11,7 @@ use crate::series::alerts::run::Run;
 use crate::series::alerts::span::Span;
 use crate::series::alerts::state::AlertState;
 use crate::series::alerts::table::{NO_END, sql_list};
-use crate::series::alerts::upload::{PAUSE_MS_MAX, Report, Upload};
+use crate::series::alerts::upload::{Mixing, PAUSE_MS_MAX, Report, Upload};
 use crate::series::summary::{CLOCK_AHEAD_MS_MAX, Reading};
 use crate::series::tables::Tables;
 
@@ -54,8 +54,13 @@ impl<'a> Check<'a> {
             let sorted_time = reading.capped_time();
             reading.time = *doubtful_times.get(&reading.id).unwrap_or(&reading.time);
             if !self.is_out_of_range(reading) {
+                let is_replaced = reading.time < sorted_time;
+                if is_replaced && last.is_none() {
+                    let open = self.runs.iter().find(|run| run.span.end.is_none());
+                    last = open.map(|run| Upload::of_run(run.span));
+                }
                 if let Some(upload) = &mut last {
-                    upload.interrupt(reading);
+                    upload.interrupt(reading, is_replaced);
                 }
                 continue;
             }
@@ -70,7 +75,10 @@ impl<'a> Check<'a> {
         let matters =
             |upload: &Upload| upload.report != Report::None || upload.is_excursion(for_seconds);
         finished.retain(matters);
-        let is_kept = row.is_some() || self.clock.is_irregular() || last?.is_doubtful;
+        let is_kept = row.is_some()
+            || self.clock.is_irregular()
+            || last?.is_doubtful
+            || last?.mixing != Mixing::None;
         (is_kept || finished.iter().chain(&last).any(matters)).then_some(Uploads {
             series: self.series,
             number: self.number,
@@ -144,6 +152,11 @@ impl Uploads<'_> {
             run.update(upload.span(must_end), true, alerts);
             runs.push(run);
             self.is_kept = true;
+        }
+        if upload.mixing == Mixing::Certain && others.iter().any(|span| span.end.is_none()) {
+            // The series' own run has taken over, until a backlog splits it again.
+            upload.mixing = Mixing::None;
+            upload.report = Report::Covered;
         }
         if self.is_kept {
             let is_firing = runs.iter().any(Run::is_firing);
