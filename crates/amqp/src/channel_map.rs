@@ -95,6 +95,19 @@ impl<T: Default> ChannelMap<T> {
     /// Returns the channel's item, inserting a default if there is none. Never returns `None`.
     #[inline]
     pub(crate) fn get_or_insert_default(&mut self, channel: ChannelId) -> Option<&mut T> {
+        let likely = usize::from(channel.number()) - 1;
+        if self
+            .items
+            .get(likely)
+            .is_some_and(|(found, _)| *found == channel)
+        {
+            return self.items.get_mut(likely).map(|(_, item)| item);
+        }
+        self.search_or_insert_default(channel)
+    }
+
+    #[inline(never)]
+    fn search_or_insert_default(&mut self, channel: ChannelId) -> Option<&mut T> {
         let index = match self.find(channel) {
             Ok(index) => index,
             Err(index) => {

@@ -25,6 +25,7 @@ pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
 }
 
 /// Writes a field at an offset. The buffer must be long enough.
+#[inline]
 pub(crate) fn write_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
     let target = offset
         .checked_add(value.len())

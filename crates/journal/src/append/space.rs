@@ -148,6 +148,7 @@ impl SegmentSpace {
 
     /// Whether records of this total size, none longer than a segment, fit without the segment
     /// reserved for a full disk.
+    #[inline]
     pub(crate) fn fits_in_prepared_segments(&self, bytes: u64) -> bool {
         let space_needed = disk_space_for_payload(with_waste_allowance(bytes));
         let bytes_left = self.active_bytes_left.load(Ordering::Acquire)

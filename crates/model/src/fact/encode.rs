@@ -322,6 +322,7 @@ fn encode_tag_and_keys(published: &Published, out: &mut Vec<u8>) {
     }
 }
 
+#[inline]
 pub(super) fn encode_extent(extent: &Extent, out: &mut Vec<u8>) {
     out.put_varint(extent.body_bytes);
     out.put_varint(extent.total_bytes);
@@ -331,9 +332,13 @@ pub(super) fn encode_extent(extent: &Extent, out: &mut Vec<u8>) {
     }
 }
 
+#[inline]
 fn encode_entries(entries: &Entries, out: &mut Vec<u8>) {
     let durable = entries.iter().filter(|entry| entry.durable);
-    out.put_varint(durable.clone().count() as u64);
+    match entries.as_slice() {
+        [only] => out.put_u8(u8::from(only.durable)),
+        _ => out.put_varint(durable.clone().count() as u64),
+    }
     for entry in durable {
         out.put_varint(entry.queue.0);
         encode_sequence(entry.sequence.0, out);
@@ -369,6 +374,7 @@ const SIX_BYTE_TIMES: std::ops::Range<u64> = 1 << 35..1 << 42;
 
 /// Writes an optional time: a flag and, if it is set, a varint. Times of the usual length have a
 /// fast path without a loop.
+#[inline]
 pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
     match at {
         Some(at) if SIX_BYTE_TIMES.contains(&at) => {
