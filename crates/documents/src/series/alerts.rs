@@ -10,6 +10,7 @@
 //!   reading again changes nothing.
 //! - The last change in the feed for one alert name and topic is their present state.
 
+mod cadence;
 mod clock;
 mod copy;
 mod correction;

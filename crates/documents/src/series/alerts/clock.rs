@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::cadence::Cadence;
 use crate::series::summary::Reading;
 
 /// After a backlog, times must keep the pace of a clock for this long.
@@ -33,6 +34,7 @@ pub(super) struct Clock {
     /// The highest time since the clock has been wrong.
     wrong_time_max: Option<i64>,
     pub(super) backlog: Option<Backlog>,
+    pub(super) cadence: Cadence,
 }
 
 /// The readings that have arrived after the latest one.

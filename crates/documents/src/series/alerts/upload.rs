@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::cadence::Cadence;
 use super::definition::{Condition, Definition};
 use super::span::Span;
 use crate::series::summary::Reading;
@@ -190,6 +191,10 @@ impl Upload {
         }
     }
 
+    pub(super) fn record_cadence(&mut self, cadence: &Cadence) {
+        self.regular_ms = self.regular_ms.max(cadence.out_of_range_ms());
+    }
+
     /// Records a reading in range. One within the span keeps it from growing in both directions.
     pub(super) fn interrupt(&mut self, reading: Reading, is_replaced: bool) {
         if is_replaced && !self.is_doubtful && reading.time < self.span.first.time {
@@ -242,7 +247,12 @@ impl Upload {
     /// Returns the span to report. It has an end after any reading in range, or if `must_end` is set.
     pub(super) fn span(&self, must_end: bool) -> Span {
         let Span { last, end, .. } = self.span;
-        let end = end.filter(|end| end.time > last.time).unwrap_or(last);
+        // In descending order, the true end arrived before the upload, and a distant one is unrelated.
+        let is_near =
+            |end: &Reading| self.interval >= 0 || end.time - last.time <= 3 * self.interval.abs();
+        let end = end
+            .filter(|end| end.time > last.time && is_near(end))
+            .unwrap_or(last);
         Span {
             end: (must_end || self.is_interrupted).then_some(end),
             ..self.span

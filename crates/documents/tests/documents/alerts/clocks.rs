@@ -462,3 +462,36 @@ fn a_batch_from_a_clock_that_was_set_back_is_reported(store: &Store) {
         [("t/1".to_owned(), start, Some(end), Some(14.0))]
     );
 }
+
+test_on_both_sinks!(a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported);
+fn a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let mut expected = Vec::new();
+    let cases = [
+        (15, 0..2, 1),
+        (15, 15..17, 1),
+        (15, 5..14, 20),
+        (60, 3..17, 3),
+    ];
+    for (device, (minutes, warm, batch_size)) in (0..).zip(cases) {
+        let time = |number: i64| START + number * minutes * MINUTE;
+        let value = |number| if warm.contains(&number) { 14 } else { 4 };
+        let first: Vec<_> = (0..20)
+            .map(|number| (device, time(number) + 2000, 4))
+            .collect();
+        let second: Vec<_> = (0..20)
+            .map(|number| (device, time(number), value(number)))
+            .collect();
+        collection.append(NOW, &first);
+        for batch in second.chunks(batch_size) {
+            collection.append(NOW, batch);
+        }
+        expected.push((
+            format!("t/{device}"),
+            time(warm.start),
+            Some(time(warm.end)),
+            Some(14.0),
+        ));
+    }
+    assert_eq!(collection.outlines(), expected);
+}

@@ -24,6 +24,12 @@ impl Check<'_> {
         };
         let was_irregular = self.clock.is_irregular();
         self.observe(&readings, newest, stored_latest);
+        self.previous_cadence = self.clock.cadence;
+        for &reading in &readings {
+            self.clock
+                .cadence
+                .add(reading.time, self.is_out_of_range(reading));
+        }
 
         let mut runs = Vec::new();
         if self.clock.is_wrong {
