@@ -59,6 +59,7 @@ impl Nodes {
                 has_disk_space: true,
                 has_memory_alarm: false,
                 spare_bytes: u64::MAX,
+                catch_up_bytes: u64::MAX,
             },
             is_draining: false,
             outdated: Vec::new(),

@@ -15,6 +15,8 @@ pub struct Resources {
     pub has_memory_alarm: bool,
     /// How many bytes of log the disk can keep for members that are absent or out of space.
     pub spare_bytes: u64,
+    /// How many bytes of log it can keep for members that are catching up.
+    pub catch_up_bytes: u64,
 }
 
 impl<D: Disk> Engine<D> {

@@ -22,11 +22,12 @@ const SNAPSHOT_PAUSE_TICKS: u32 = 40;
 
 /// The progress of the snapshots for one follower.
 pub(super) enum SnapshotState {
-    Sending,
-    /// The next snapshot may be sent when no ticks are left.
-    Paused {
-        ticks_left: u32,
+    Sending {
+        /// What the journal had written when the snapshot was requested.
+        journal_bytes: u64,
     },
+    /// The next snapshot may be sent when no ticks are left.
+    Paused { ticks_left: u32 },
 }
 
 impl SnapshotState {
@@ -35,7 +36,17 @@ impl SnapshotState {
     };
 
     fn is_sending(&self) -> bool {
-        matches!(self, Self::Sending)
+        matches!(self, Self::Sending { .. })
+    }
+
+    /// Whether it is being sent, and the disk can keep the log since its start.
+    fn keeps_log<D: Disk>(&self, context: &ReplicaContext<D>) -> bool {
+        let Self::Sending { journal_bytes } = *self else {
+            return false;
+        };
+        let kept_bytes = context.journal_bytes_written.saturating_sub(journal_bytes);
+        kept_bytes <= context.nodes.resources.catch_up_bytes
+            && context.journal.space() == Space::Ample
     }
 }
 
@@ -113,14 +124,15 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns the last entry that may be discarded even if `member` lacks it, or 0 if none may.
-    /// Entries for a member that is absent or out of space must not cause a disk alarm here.
+    /// Entries for a member that is behind must not cause a disk alarm here.
     fn last_expendable_index(&self, member: NodeId, context: &ReplicaContext<D>) -> u64 {
         let nodes = &context.nodes;
         let last_beyond_spare_space = self.last_older_than(nodes.resources.spare_bytes, context);
         if !nodes.is_alive(member) {
             last_beyond_spare_space
         } else if nodes.has_disk_space(member) {
-            0
+            self.last_older_than(nodes.resources.catch_up_bytes, context)
+                .min(self.checkpoint_index)
         } else {
             last_beyond_spare_space.min(self.checkpoint_index)
         }
@@ -129,8 +141,11 @@ impl<D: Disk> Replica<D> {
     /// Forgets the entries that are not needed, and tells the journal what the next checkpoint must
     /// keep. Returns the Raft index up to which that checkpoint may discard the log.
     pub(crate) fn trim_log(&mut self, context: &ReplicaContext<D>) -> u64 {
-        let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
-        if is_sending && context.journal.space() == Space::Ample {
+        if self
+            .snapshots
+            .values()
+            .any(|state| state.keeps_log(context))
+        {
             // Keep the whole log, because the snapshot may refer to any of its records.
             context.journal.keep_log(self.shard(), 0);
             return 0;
@@ -217,7 +232,9 @@ impl<D: Disk> Replica<D> {
             // An elected leader sends snapshots even before it serves clients, because it may need
             // that follower to commit its first entry.
             if is_due && self.is_raft_leader() && context.nodes.is_alive(to) {
-                self.snapshots.insert(to, SnapshotState::Sending);
+                let journal_bytes = context.journal_bytes_written;
+                self.snapshots
+                    .insert(to, SnapshotState::Sending { journal_bytes });
                 let group = self.group;
                 context.events.push(Event::SnapshotRequested { group, to });
             }

@@ -129,11 +129,22 @@ pub struct Alarms {
     pub(crate) is_throttling: AtomicBool,
     /// How close this node is to its alarms.
     pub(crate) pressure: Mutex<Pressure>,
-    /// The stage of each other node whose disk is near its limit, and when it was reported.
-    pub(crate) replica_disks: Arc<Mutex<BTreeMap<NodeId, (Stage, Instant)>>>,
+    /// The last report of each other node whose disk is near its limit.
+    pub(crate) replica_disks: Arc<Mutex<BTreeMap<NodeId, ReplicaDisk>>>,
+    /// The number of snapshots that this node is sending.
+    pub(crate) snapshot_count: AtomicU32,
+    /// How many times publishers are charged for their journal records, to leave space for a snapshot.
+    pub(crate) write_charge_factor: AtomicU64,
     pub(crate) usage: Mutex<ResourceUsage>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub log_limiter: RateLimiter,
+}
+
+/// What another node has reported about its disk.
+pub(crate) struct ReplicaDisk {
+    pub(crate) stage: Stage,
+    pub(crate) write_charge_factor: u64,
+    pub(crate) received_at: Instant,
 }
 
 impl Alarms {
@@ -151,6 +162,8 @@ impl Alarms {
             is_throttling: AtomicBool::new(false),
             pressure: Mutex::default(),
             replica_disks: Arc::default(),
+            snapshot_count: AtomicU32::new(0),
+            write_charge_factor: AtomicU64::new(0),
             usage: Mutex::default(),
             log_limiter: RateLimiter::default(),
         }

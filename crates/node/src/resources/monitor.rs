@@ -6,6 +6,7 @@ mod backlogs;
 mod body_cache;
 pub(crate) mod journal;
 pub(crate) mod replica_disks;
+mod snapshot_throttle;
 mod stages;
 mod subscribers;
 mod unacked;

@@ -196,6 +196,7 @@ impl Host {
                 has_disk_space: self.journal.space() == Space::Ample,
                 has_memory_alarm: env.step < self.memory_alarm_until,
                 spare_bytes: env.scenario.spare_bytes,
+                catch_up_bytes: u64::MAX,
             });
             self.engine.tick(now_ms);
             if env.scenario.has_resuming_clients {

@@ -213,6 +213,34 @@ def test_the_log_for_an_absent_node_causes_no_alarm(tmp_path):
         cluster.wait_until_replicated()
 
 
+def test_the_log_for_a_slow_snapshot_causes_no_alarm(tmp_path):
+    with SmallDisks(tmp_path, [160] * 3, [*SMALL_DISKS, "cluster_log_bytes=64 KiB"]) as cluster:
+        leader, away = cluster.leader(), cluster.followers()[0]
+        away.kill()
+        publish(cluster, "q", bodies(64))
+        shorten_log(cluster, leader)
+        leader.ctl("set_disk_free_limit", str((160 - used_mib(leader) - 20) * MIB))
+        sent = "snapshot sent of=\"vhost '/'\""
+        earlier_count = leader.log.count(sent)
+        away.start()
+        with channel(leader) as opened:
+            opened.queue_declare("consumed", durable=True)
+
+            def is_sent_after_more_traffic():
+                away.pause()
+                resume_at = time.monotonic() + 0.3
+                while time.monotonic() < resume_at:
+                    opened.basic_publish("", "consumed", b"." * 32_000, PERSISTENT)
+                    opened.basic_get("consumed", auto_ack=True)
+                away.resume()
+                assert "disk alarm raised" not in leader.log
+                return leader.log.count(sent) > earlier_count
+
+            until(is_sent_after_more_traffic, "the snapshot")
+        assert "fast publishers are throttled" in leader.log
+        cluster.wait_until_replicated()
+
+
 def test_a_follower_that_is_seconds_behind_does_not_count():
     with Cluster(3) as cluster:
         leader, (slow, third) = cluster.leader(), cluster.followers()

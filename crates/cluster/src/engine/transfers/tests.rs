@@ -269,6 +269,7 @@ fn the_catalog_moves_once_to_the_node_that_reaches_both_others() {
                 has_disk_space: true,
                 has_memory_alarm,
                 spare_bytes: u64::MAX,
+                catch_up_bytes: u64::MAX,
             });
             if is_busy {
                 let (_, leadership) = cluster.leader();

@@ -151,20 +151,22 @@ fn run_step(
 fn resources(node: &Node) -> Resources {
     let usage = node.alarms.usage();
     let segment_bytes = node.settings.segment_bytes.0;
-    // Keeping log for other members must not throttle publishers, which starts when the free space
-    // is below twice the limit plus two segments. Two further segments may be written before a
-    // checkpoint frees space.
-    let reserved = usage
-        .disk_free_limit
-        .saturating_mul(2)
-        .saturating_add(4 * segment_bytes);
+    let headroom_bytes = match usage.disk_free {
+        // The system does not report free space.
+        0 => u64::MAX,
+        free => free.saturating_sub(usage.disk_free_limit),
+    };
+    // The log for absent members leaves about the space at which backlogs can be blocked.
+    let reserved_bytes = usage.disk_free_limit.saturating_add(4 * segment_bytes);
     Resources {
         has_disk_space: node.alarms.has_disk_space(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
-        spare_bytes: match usage.disk_free {
-            // The system does not report free space.
-            0 => u64::MAX,
-            free => free.saturating_sub(reserved),
+        spare_bytes: headroom_bytes.saturating_sub(reserved_bytes),
+        // The log for the others is given up only when the next segment would raise the alarm.
+        catch_up_bytes: if headroom_bytes < segment_bytes {
+            segment_bytes
+        } else {
+            u64::MAX
         },
     }
 }

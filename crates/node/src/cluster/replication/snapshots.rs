@@ -4,6 +4,7 @@
 //! in *pieces*, one in each frame.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -41,7 +42,9 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             // The receiver lacks disk space, so report the snapshot as not sent.
             return cluster.engine().end_snapshot(group, to, false);
         }
+        node.alarms.snapshot_count.fetch_add(1, Ordering::Relaxed);
         let sent = send(&node, cluster, group, to).await;
+        node.alarms.snapshot_count.fetch_sub(1, Ordering::Relaxed);
         cluster.engine().end_snapshot(group, to, sent.is_ok());
         let (group_name, node_name) = space::group_and_node_names(&node, group, to);
         match sent {

@@ -156,6 +156,14 @@ impl Batch<'_> {
                 || metrics.declares + metrics.binds > 0
         };
         if self.log.awaited_index > 0 && is_producer() {
+            let alarms = &self.node.alarms;
+            let factor = alarms.write_charge_factor.load(Ordering::Relaxed);
+            if factor > 0 {
+                alarms.charge_for_throttling(
+                    &metrics.connection.flow,
+                    self.log.appended_bytes().saturating_mul(factor),
+                );
+            }
             self.charge_quota(
                 &metrics.connection.flow.commit_quota,
                 metrics.connection.id,

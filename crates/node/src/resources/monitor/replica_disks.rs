@@ -5,15 +5,18 @@
 //! as long as they are a majority.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_core::Stage;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use super::snapshot_throttle::SnapshotThrottle;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
+use crate::resources::alarms::ReplicaDisk;
 
 const SERVICE: &str = "disk-pressure";
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,6 +27,9 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 struct Report {
     /// The space that is left before the alarm, if backlogs are to be blocked.
     headroom_bytes: Option<u64>,
+    /// See [`SnapshotThrottle::update`].
+    #[serde(default)]
+    write_charge_factor: u64,
 }
 
 /// Returns the stage of the fullest disk among the shard's other replicas.
@@ -32,8 +38,7 @@ pub(super) fn stage(node: &Node, shard: &ShardDriver) -> Stage {
     else {
         return Stage::Normal;
     };
-    let mut reports = node.alarms.replica_disks.lock();
-    reports.retain(|_, (_, received_at)| received_at.elapsed() < REPORT_LIFETIME);
+    let reports = node.alarms.replica_disks.lock();
     let has_replica = |id| {
         let view = cluster.view();
         view.claims
@@ -43,7 +48,7 @@ pub(super) fn stage(node: &Node, shard: &ShardDriver) -> Stage {
     reports
         .iter()
         .filter(|(id, _)| has_replica(**id))
-        .map(|(_, (stage, _))| *stage)
+        .map(|(_, disk)| disk.stage)
         .min()
         .unwrap_or_default()
 }
@@ -60,25 +65,51 @@ pub(crate) async fn watch(node: Arc<Node>) {
             .map_or(Stage::Throttling, |headroom_bytes| Stage::Blocking {
                 headroom_bytes,
             });
-        reports.lock().insert(from, (stage, Instant::now()));
+        let disk = ReplicaDisk {
+            stage,
+            write_charge_factor: report.write_charge_factor,
+            received_at: Instant::now(),
+        };
+        reports.lock().insert(from, disk);
         std::future::ready(())
     });
 
     // Each report is a task that ends within its lifetime, so that a slow node delays no other.
     let mut sending = JoinSet::new();
+    let mut throttle = SnapshotThrottle::default();
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
         let stage = node.alarms.pressure.lock().disk;
+        let is_sending = node.alarms.snapshot_count.load(Ordering::Relaxed) > 0;
+        let write_charge_factor = throttle.update(is_sending, stage, node.journal.counters().bytes);
+        review_reports(&node, write_charge_factor);
         let headroom_bytes = match stage {
             Stage::Blocking { headroom_bytes } => Some(headroom_bytes),
             Stage::Throttling => None,
             Stage::Normal => continue,
         };
         if !node.alarms.has_disk_alarm() && node.has_feature_level(feature_level::RELEASE_0_4) {
-            sending.spawn(send(Arc::clone(&node), Report { headroom_bytes }));
+            let report = Report {
+                headroom_bytes,
+                write_charge_factor,
+            };
+            sending.spawn(send(Arc::clone(&node), report));
         }
     }
     sending.shutdown().await;
+}
+
+/// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
+fn review_reports(node: &Node, own_factor: u64) {
+    let mut reports = node.alarms.replica_disks.lock();
+    reports.retain(|_, disk| disk.received_at.elapsed() < REPORT_LIFETIME);
+    let factor = reports
+        .values()
+        .map(|disk| disk.write_charge_factor)
+        .fold(own_factor, u64::max);
+    node.alarms
+        .write_charge_factor
+        .store(factor, Ordering::Relaxed);
 }
 
 async fn send(node: Arc<Node>, report: Report) {
