@@ -113,7 +113,8 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
             "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."
         }
         BacklogKind::Session => {
-            "Let its client connect, or delete the session, which deletes its messages."
+            "Let its client connect. If that is a bridge, check that the remote broker accepts its \
+             messages. Deleting the session deletes its messages."
         }
         BacklogKind::Exchange => {
             "Cancel its delayed messages or lower its retention; either deletes messages."

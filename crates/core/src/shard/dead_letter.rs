@@ -77,7 +77,8 @@ impl WaitRules {
         let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once);
         let rejects_publishes = queue.settings.overflow == Overflow::RejectPublish;
         // An entry dropped by a length limit cannot wait in its queue.
-        let may_wait = reason != DeadLetterReason::MaxLength;
+        let may_wait = reason != DeadLetterReason::MaxLength
+            && settings.is_some_and(|settings| !settings.is_removed);
         // A queue that deletes itself would take its waiting dead letters with it.
         let is_temporary = queue.settings.expires.is_some()
             || queue.definition.auto_delete
@@ -132,6 +133,7 @@ impl Shard {
                 .pending_dead_letters
                 .take_if(|pending_letters| pending_letters.len() == 0);
             let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
+                queue.forget_removed_dead_letter_exchange(cx.now);
                 return has_progressed;
             };
             let Some(attempt) = pending_letters.next_attempt(cx.now) else {

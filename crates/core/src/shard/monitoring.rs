@@ -34,6 +34,7 @@ mod traffic;
 mod unroutable;
 pub(crate) mod view;
 mod warning;
+mod work;
 
 use menzil_model::fact::Entry;
 use menzil_model::{ConnectionId, ExchangeId, Map, Message, QueueId};

@@ -425,6 +425,76 @@ fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
 }
 
 #[test]
+fn a_slow_worker_keeps_its_turn_while_another_queue_is_consumed() {
+    let mut world = world_with(&["tasks", "results", "mail"], Pressure::default());
+    world.publish_each("mail", &["x"; 600]);
+    world.shard.set_quota(Some(32 << 20));
+    feed_until_held(&mut world, "tasks");
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    world.consume(key(1, 1), "mail", "mailer");
+    let mut flooded_count = 0;
+    let mut finished_count = 0;
+    let mut busy_until = 0;
+    for time in 0..500 {
+        take(&mut world, "mail", 1);
+        review(&mut world);
+        while may_publish(&mut world, ConnectionId(8), "tasks") {
+            feed(&mut world, "tasks", 1);
+            flooded_count += 1;
+        }
+        if time >= busy_until && may_publish(&mut world, ConnectionId(9), "results") {
+            take(&mut world, "tasks", 1);
+            finished_count += 1;
+            busy_until = time + 40;
+        }
+    }
+    assert_eq!((flooded_count, finished_count), (1, 12));
+}
+
+#[test]
+fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
+    let mut world = world_with(&["tasks", "results"], Pressure::default());
+    world.shard.set_quota(Some(8 << 20));
+    feed_until_held(&mut world, "tasks");
+    world.qos(key(1, 1), 1);
+    let is_spared = |world: &mut World| {
+        review(world);
+        may_publish(world, ConnectionId(9), "results")
+    };
+    world.consume(key(1, 1), "results", "reader");
+    assert!(!is_spared(&mut world));
+    world.consume(key(1, 1), "tasks", "worker");
+    assert!(is_spared(&mut world));
+    assert!(!may_publish(&mut world, ConnectionId(9), "tasks"));
+    feed(&mut world, "results", 4);
+    assert!(!is_spared(&mut world));
+}
+
+#[test]
+fn waiting_dead_letters_survive_the_removal_of_their_policy() {
+    let mut world = world_with(&["source", "dead"], Pressure::default());
+    let ttl = ("message-ttl", Value::I64(1000));
+    let exchange = ("dead-letter-exchange", Value::LongString(b""));
+    let routing_key = ("dead-letter-routing-key", Value::LongString(b"dead"));
+    world.set("p", "source", &[ttl, exchange, routing_key]);
+    feed(&mut world, "source", 200);
+    world.shard.set_pressure(LOW_DISK);
+    let settle = |world: &mut World| {
+        for _ in 0..50 {
+            world.tick(1000);
+        }
+        review(world).largest.first().unwrap().bytes >> 16
+    };
+    assert!(settle(&mut world) < 100);
+    world.set("p", "source", &[ttl]);
+    assert!(settle(&mut world) >= 200);
+    feed(&mut world, "source", 1);
+    settle(&mut world);
+    assert_eq!(world.drain("dead").len(), 200);
+}
+
+#[test]
 fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
     for can_expire in [false, true] {
         let mut world = world_with(&["dead"], Pressure::default());

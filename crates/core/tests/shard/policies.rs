@@ -71,7 +71,7 @@ impl World {
         self.tick(0);
     }
 
-    fn publish_each(&mut self, queue: &str, bodies: &[&str]) {
+    pub(crate) fn publish_each(&mut self, queue: &str, bodies: &[&str]) {
         for body in bodies {
             self.publish("", queue, body);
         }

@@ -98,6 +98,7 @@ impl std::fmt::Display for BacklogName {
 pub(super) struct Measurement {
     /// The size of the messages, as the quota counts it.
     pub(super) message_bytes: u64,
+    pub(super) message_count: u64,
     pub(super) disk_bytes: u64,
     /// The memory outside the body cache, which has its own limit.
     pub(super) memory_bytes: u64,
@@ -132,6 +133,7 @@ impl Measurement {
         let backlog = session.backlog();
         Self {
             message_bytes: backlog.total_bytes,
+            message_count: backlog.count,
             disk_bytes: backlog.total_bytes + backlog.count * ENTRY_BYTES,
             memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
             removed_count: 0,
@@ -145,7 +147,7 @@ impl Measurement {
         }
     }
 
-    fn of_queue(queue: &Queue) -> Self {
+    pub(super) fn of_queue(queue: &Queue) -> Self {
         let index = &queue.index;
         let mut memory = queue.memory;
         let memory_bytes = match index.len() {
@@ -159,16 +161,23 @@ impl Measurement {
         let has_consumer = stream.is_none() && queue.has_consumer_or_mqtt_client();
         Self {
             message_bytes,
+            message_count: index.len(),
             disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes),
             memory_bytes,
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,
-            awaits_acknowledgement: has_consumer
-                && index.unsettled_count() > 0
+            awaits_acknowledgement: (has_consumer || matches!(queue.role, QueueRole::Classic))
+                && index.unsettled_count() > queue.pending_dead_letter_count()
                 && !queue.definition.id.is_backlog(),
             is_at_limit: is_at_limit(queue),
         }
+    }
+
+    /// Estimates the size of the messages that have left since an earlier `removed_count`.
+    pub(super) fn freed_bytes_since(&self, removed_count: Option<u64>) -> u64 {
+        let count = removed_count.map_or(0, |count| self.removed_count.saturating_sub(count));
+        count * self.message_bytes.div_ceil(self.message_count.max(1))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -14,7 +14,7 @@ use menzil_model::QueueId;
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
 use super::excess::Excess;
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
-use super::pressure::{Pressure, Resource, Weights};
+use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::stall::StallCredit;
 use crate::queue::QueueTable;
@@ -29,6 +29,8 @@ const BYTES_PER_RATE_HALVING: u64 = 2 << 20;
 const RATE_HALVINGS_MAX: u64 = 8;
 /// The approximate memory of a busy collection's batches and database cache.
 const WRITER_BYTES_MAX: u64 = 16 << 20;
+/// With less headroom, dead letters could use up the space before a review sees it.
+const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
@@ -71,7 +73,25 @@ pub(super) struct Block {
     pub(super) cause: BacklogId,
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
+    /// The stage of the resource at the block's first review.
+    pub(super) first_stage: Option<Stage>,
+    /// The backlog's `Measurement::removed_count` at the last review.
+    pub(super) removed_count: Option<u64>,
     pub(super) credit: StallCredit,
+}
+
+impl Block {
+    /// Whether the space is very short, or a third of it has gone since the block began. Moving messages
+    /// takes space only if they were shared, or until their old records are freed.
+    pub(super) fn is_losing_space(&self, pressure: Pressure) -> bool {
+        let stage = *pressure.get(self.resource);
+        match self.first_stage {
+            Some(Stage::Blocking { headroom_bytes }) => {
+                stage.blocks_weight((headroom_bytes / 3 * 2).max(FORWARDING_HEADROOM_BYTES_MIN))
+            }
+            Some(Stage::Throttling | Stage::Normal) | None => stage < Stage::Throttling,
+        }
+    }
 }
 
 impl TrackedBacklog {
@@ -142,6 +162,8 @@ impl TrackedBacklog {
                 resource,
                 cause: id,
                 bytes: self.growth.bytes(resource),
+                first_stage: None,
+                removed_count: None,
                 credit: StallCredit::default(),
             }));
             return true;
@@ -283,6 +305,8 @@ impl Blocks {
         };
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
+            first_stage: None,
+            removed_count: None,
             credit: StallCredit::default(),
             ..*block
         };

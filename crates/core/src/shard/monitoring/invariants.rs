@@ -46,7 +46,13 @@ impl Shard {
                 .values()
                 .filter(|queue| queue.role.is_visible_to_clients())
             {
-                let settings = effective_queue_settings(&queue.definition, &self.policies);
+                let mut settings = effective_queue_settings(&queue.definition, &self.policies);
+                let removed = queue
+                    .settings
+                    .dead_letters
+                    .clone()
+                    .filter(|former| former.is_removed);
+                settings.dead_letters = settings.dead_letters.or(removed);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }

@@ -108,6 +108,9 @@ impl Shard {
         let blocks = &self.monitoring.blocks;
         blocks.blocked_count > 0
             && blocks
+                .block_of(BacklogId::Queue(id))
+                .is_some_and(|block| block.is_losing_space(blocks.pressure))
+            && blocks
                 .own_excess(BacklogId::Queue(id))
                 .is_some_and(|excess| excess.remaining_bytes() == 0)
             && self

@@ -8,6 +8,7 @@ use menzil_model::Map;
 use super::backlog::{BacklogId, Measurement};
 use super::excess::{ALLOWANCE_BYTES_MAX, Excess};
 use super::stall::StallCredit;
+use super::work::WorkQueues;
 
 /// Publishes are observed once fewer bytes than this are left.
 const NEAR_BYTES: u64 = 512 << 20;
@@ -24,6 +25,7 @@ pub(super) struct Quota {
     /// The size with which `used_bytes` includes each backlog that got a message since the scan.
     counted_bytes: Map<BacklogId, u64>,
     pub(super) credit: StallCredit,
+    pub(super) work: WorkQueues,
 }
 
 impl Quota {
@@ -35,6 +37,7 @@ impl Quota {
             used_bytes_min: u64::MAX,
             counted_bytes: Map::default(),
             credit: StallCredit::default(),
+            work: WorkQueues::default(),
         }
     }
 
@@ -88,6 +91,7 @@ impl Quota {
         };
         if !self.is_reached {
             self.credit = StallCredit::default();
+            self.work = WorkQueues::default();
         }
         self.counted_bytes = Map::default();
     }

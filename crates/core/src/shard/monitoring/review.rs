@@ -14,7 +14,7 @@ use crate::shard::{QUEUES_PER_SCAN, Shard};
 const BACKLOGS_PER_SLICE: usize = 250;
 /// The number of blocked backlogs that a review names.
 const NAMED_MAX: usize = 10;
-/// A reached quota spares temporary queues below this size.
+/// A reached quota can spare queues below this size.
 const SPARED_QUEUE_BYTES_MAX: u64 = 256 << 10;
 
 /// A backlog into which publishing is blocked.
@@ -92,18 +92,25 @@ impl Shard {
         self.monitoring.has_blocks()
     }
 
-    /// Whether a queue is short and temporary. Workers such as Celery's stop consuming while they
-    /// cannot publish to their control queues, which would keep the quota from being freed.
+    /// Whether a queue is short, and workers may have to publish to it before they can free the quota.
+    /// That applies to temporary queues, such as Celery's control queues, and to consumed results.
     pub(crate) fn is_spared_by_quota(&self, id: QueueId) -> bool {
         let queues = &self.queues.by_id;
-        let quota = self.monitoring.blocks.quota.as_ref();
-        quota.is_some_and(|(quota, _)| quota.excess().bytes < EXCESS_BYTES_MAX)
-            && queues.dormant(id).is_none()
+        let Some((quota, _)) = &self.monitoring.blocks.quota else {
+            return false;
+        };
+        let measurement = Measurement::of(queues, id);
+        let bytes = measurement.message_bytes;
+        let is_temporary = queues.dormant(id).is_none()
             && queues.get(&id).is_some_and(|queue| {
                 matches!(queue.role, QueueRole::Classic)
                     && (queue.definition.exclusive || queue.definition.auto_delete)
-            })
-            && Measurement::of(queues, id).message_bytes < SPARED_QUEUE_BYTES_MAX
+            });
+        let may_take_results =
+            measurement.has_consumer && !id.is_backlog() && bytes < quota.work.largest_bytes / 16;
+        (is_temporary || may_take_results)
+            && bytes < SPARED_QUEUE_BYTES_MAX
+            && quota.excess().bytes < EXCESS_BYTES_MAX
     }
 
     /// Returns a number that increases whenever a waiting publish may be able to continue.
@@ -171,7 +178,7 @@ impl Shard {
             Some(_) => feeds_blocked_backlog,
         };
         if stays_blocked {
-            self.review_stall_credit(id, measurement.awaits_acknowledgement);
+            self.review_block(id, &measurement);
             return;
         }
         let has_state =
@@ -183,16 +190,21 @@ impl Shard {
         }
     }
 
-    fn review_stall_credit(&mut self, id: BacklogId, awaits_acknowledgement: bool) {
+    fn review_block(&mut self, id: BacklogId, measurement: &Measurement) {
         let blocks = &mut self.monitoring.blocks;
         if let Some(excess) = blocks.excess(id)
             && let Some(tracked) = blocks.tracked.get_mut(&id)
             && let Some(block) = &mut tracked.block
         {
-            let bytes = tracked.growth.bytes(block.resource);
-            let should_retry = block
-                .credit
-                .review(bytes, excess.remaining_bytes(), || awaits_acknowledgement);
+            block
+                .first_stage
+                .get_or_insert(*blocks.pressure.get(block.resource));
+            let previous = block.removed_count.replace(measurement.removed_count);
+            let should_retry = block.credit.review(
+                measurement.freed_bytes_since(previous),
+                excess.remaining_bytes(),
+                measurement.awaits_acknowledgement,
+            );
             blocks.ended_count += u64::from(should_retry);
         }
     }
@@ -309,8 +321,16 @@ impl Shard {
     /// whether there are more slots. After the last, the sum is compared with the quota.
     #[doc(hidden)]
     pub fn review_quota(&mut self, start: usize, sum_bytes: &mut u64) -> bool {
-        if self.monitoring.blocks.quota.is_none() {
+        let Some((quota, _)) = &mut self.monitoring.blocks.quota else {
             return false;
+        };
+        if quota.is_reached {
+            let slice = self.queues.by_id.values_in_slots(start, QUEUES_PER_SCAN);
+            for queue in slice.into_iter().flatten() {
+                quota
+                    .work
+                    .observe(queue.definition.id, &Measurement::of_queue(queue));
+            }
         }
         *sum_bytes += self.message_bytes_from(start);
         if start + QUEUES_PER_SCAN < self.queues.by_id.slot_count() {
@@ -322,12 +342,12 @@ impl Shard {
             quota.set_used_bytes(*sum_bytes);
             let should_retry = if quota.is_reached {
                 let remaining_bytes = quota.remaining_bytes();
-                quota.credit.review(*sum_bytes, remaining_bytes, || {
-                    self.clients
-                        .channels
-                        .values()
-                        .any(|channel| channel.deliveries.len() > 0)
-                })
+                let work = quota.work.finish_scan();
+                quota.credit.review(
+                    work.freed_bytes,
+                    remaining_bytes,
+                    work.awaits_acknowledgement,
+                )
             } else {
                 was_reached
             };

@@ -1,9 +1,9 @@
 //! Lets workers continue that publish on a second connection before they acknowledge (ADR 0022).
 //!
 //! Such a connection looks like any other publisher, and blocking it keeps the backlog from
-//! shrinking. When a blocked backlog *stalls*, its publishers therefore take *turns*. A turn allows one
-//! message, and then about as much as leaves the backlog. A worker thus keeps its turn, and any other
-//! publisher loses it. Only one has the turn, so that a flood cannot take what a worker has freed.
+//! shrinking. When a blocked backlog *stalls*, its publishers therefore get *turns*, one after another.
+//! A turn allows one message, and then about as much as leaves the backlog. A worker acknowledges
+//! before it publishes again, and so keeps its turn. Any other publisher has to wait, and loses it.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,8 @@ use menzil_model::ConnectionId;
 
 /// A backlog has stalled after this many reviews, about three seconds, in which nothing has left it.
 const STALL_REVIEWS: u32 = 30;
+/// A turn ends when its holder has waited for credit during this many reviews.
+const WAIT_REVIEWS_MAX: u32 = 5;
 /// A turn ends after about a minute, which shows whether the consumers still depend on it.
 const TURN_REVIEWS_MAX: u32 = 600;
 /// The pause after all waiting publishers have had a turn. It doubles while no turn succeeds.
@@ -23,66 +25,72 @@ const CONNECTIONS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct StallCredit {
-    turn: Option<Turn>,
-    /// The connections that have had a turn in this round.
+    /// The turn that has published last is at the end.
+    turns: Vec<Turn>,
+    /// The credit of a turn that nobody has taken yet.
+    offered_bytes: Option<u64>,
+    /// The connections that have a turn, or have lost one in this round.
     tried: BTreeSet<ConnectionId>,
     failed_rounds: u32,
-    /// The backlog's size at the last review, plus what the turn has published since.
-    expected_bytes: u64,
     idle_reviews: u32,
-    has_waiting_publisher: bool,
 }
 
 #[derive(Debug)]
 struct Turn {
-    /// The first connection that has asked for it.
-    holder: Option<ConnectionId>,
+    holder: ConnectionId,
     granted_bytes: u64,
     published_bytes: u64,
+    /// Whether it has published since it last got credit.
+    is_used: bool,
     reviews: u32,
+    /// The value of `reviews` when the holder began to wait.
+    waiting_since: Option<u32>,
 }
 
 impl StallCredit {
     /// Returns whether the connection may publish `bytes`, and deducts them if so.
     pub(super) fn try_use(&mut self, connection: ConnectionId, bytes: u64) -> bool {
-        let Some(turn) = &mut self.turn else {
+        self.take_offer(connection);
+        let Some(index) = self.turns.iter().position(|turn| turn.holder == connection) else {
             return false;
         };
-        if turn.holder.is_none()
+        let is_allowed = self
+            .turns
+            .get_mut(index)
+            .is_some_and(|turn| turn.try_use(bytes));
+        if is_allowed {
+            let turn = self.turns.remove(index);
+            self.turns.push(turn);
+        }
+        is_allowed
+    }
+
+    fn take_offer(&mut self, connection: ConnectionId) {
+        if let Some(bytes) = self.offered_bytes
+            && !self.is_held_by(connection)
             && self.tried.len() < CONNECTIONS_MAX
             && self.tried.insert(connection)
         {
-            turn.holder = Some(connection);
-            self.idle_reviews = 0;
+            self.offered_bytes = None;
+            self.turns.push(Turn::new(connection, bytes));
+            // The next turn is offered as soon as this one may have failed.
+            self.idle_reviews = STALL_REVIEWS - 2 * WAIT_REVIEWS_MAX;
         }
-        if turn.holder != Some(connection) {
-            return false;
-        }
-        if turn.published_bytes >= turn.granted_bytes {
-            self.has_waiting_publisher = true;
-            return false;
-        }
-        turn.published_bytes += bytes.max(1);
-        self.expected_bytes += bytes;
-        true
     }
 
     pub(super) fn is_held_by(&self, connection: ConnectionId) -> bool {
-        self.turn
-            .as_ref()
-            .is_some_and(|turn| turn.holder == Some(connection))
+        self.turns.iter().any(|turn| turn.holder == connection)
     }
 
-    /// Renews the credit of a backlog that has `bytes`, and may grow by `remaining_bytes`. Returns
-    /// whether a waiting publisher should try again.
+    /// Renews the credit of a backlog that `freed_bytes` have left since the last review, and that may
+    /// grow by `remaining_bytes`. Returns whether a waiting publisher should try again.
     pub(super) fn review(
         &mut self,
-        bytes: u64,
+        freed_bytes: u64,
         remaining_bytes: u64,
-        awaits_acknowledgement: impl FnOnce() -> bool,
+        awaits_acknowledgement: bool,
     ) -> bool {
-        let freed_bytes = std::mem::replace(&mut self.expected_bytes, bytes).saturating_sub(bytes);
-        self.end_long_turn();
+        self.end_turns();
         if freed_bytes > 0 {
             return self.record_progress(freed_bytes);
         }
@@ -92,51 +100,84 @@ impl StallCredit {
         }
 
         self.idle_reviews = 0;
-        if self.turn.take().is_some_and(|turn| turn.holder.is_none()) {
+        if self.offered_bytes.is_some() {
             self.tried.clear();
             self.failed_rounds += 1;
         }
-        self.turn = awaits_acknowledgement().then(|| Turn {
-            holder: None,
-            granted_bytes: (remaining_bytes / 128).clamp(1, FIRST_CREDIT_BYTES_MAX),
-            published_bytes: 0,
-            reviews: 0,
-        });
-        self.turn.is_some()
+        self.offered_bytes = awaits_acknowledgement
+            .then_some((remaining_bytes / 128).clamp(1, FIRST_CREDIT_BYTES_MAX));
+        awaits_acknowledgement
     }
 
-    fn end_long_turn(&mut self) {
-        if let Some(turn) = &mut self.turn
-            && let Some(holder) = turn.holder
-        {
+    fn end_turns(&mut self) {
+        self.turns.retain_mut(|turn| {
             turn.reviews += 1;
             if turn.reviews >= TURN_REVIEWS_MAX {
-                self.tried.remove(&holder);
-                self.turn = None;
+                self.tried.remove(&turn.holder);
+                return false;
             }
-        }
+            turn.waiting_since
+                .is_none_or(|since| turn.reviews - since <= WAIT_REVIEWS_MAX)
+        });
     }
 
     fn idle_reviews_max(&self) -> u32 {
-        match self.turn {
-            Some(Turn { holder: None, .. }) => {
-                PAUSE_REVIEWS_MIN << self.failed_rounds.min(PAUSE_DOUBLINGS_MAX)
-            }
-            Some(_) | None => STALL_REVIEWS,
+        match self.offered_bytes {
+            Some(_) => PAUSE_REVIEWS_MIN << self.failed_rounds.min(PAUSE_DOUBLINGS_MAX),
+            None => STALL_REVIEWS,
         }
     }
 
+    /// Credits what has left to the turns that wait or, if none does, to the one that has published last.
     fn record_progress(&mut self, freed_bytes: u64) -> bool {
         self.idle_reviews = 0;
         self.failed_rounds = 0;
         // Consumers that continue by themselves need no turn.
-        self.turn.take_if(|turn| turn.holder.is_none());
-        let Some(turn) = &mut self.turn else {
-            return false;
-        };
+        self.offered_bytes = None;
+        let (mut credited, used): (Vec<_>, Vec<_>) = self
+            .turns
+            .iter_mut()
+            .filter(|turn| turn.is_used || turn.waiting_since.is_some())
+            .partition(|turn| turn.waiting_since.is_some());
+        let has_waiting = !credited.is_empty();
+        if !has_waiting {
+            credited.extend(used.into_iter().next_back());
+        }
         // A result can be a little larger than its task.
-        turn.granted_bytes = (turn.granted_bytes + freed_bytes + freed_bytes / 16)
-            .min(turn.published_bytes + CREDIT_BYTES_MAX);
-        std::mem::take(&mut self.has_waiting_publisher)
+        let share_bytes = (freed_bytes + freed_bytes / 16) / credited.len().max(1) as u64;
+        for turn in credited {
+            turn.grant(share_bytes);
+        }
+        has_waiting
+    }
+}
+
+impl Turn {
+    fn new(holder: ConnectionId, granted_bytes: u64) -> Self {
+        Self {
+            holder,
+            granted_bytes,
+            published_bytes: 0,
+            is_used: false,
+            reviews: 0,
+            waiting_since: None,
+        }
+    }
+
+    fn try_use(&mut self, bytes: u64) -> bool {
+        if self.published_bytes >= self.granted_bytes {
+            self.waiting_since.get_or_insert(self.reviews);
+            return false;
+        }
+        self.published_bytes += bytes.max(1);
+        self.is_used = true;
+        true
+    }
+
+    fn grant(&mut self, bytes: u64) {
+        self.granted_bytes =
+            (self.granted_bytes + bytes).min(self.published_bytes + CREDIT_BYTES_MAX);
+        self.is_used = false;
+        self.waiting_since = None;
     }
 }
