@@ -11,6 +11,7 @@ use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
     menzil_server::exit_on_early_signal().map_err(Failure::new)?;
+    menzil_server::ignore_user_signals().map_err(Failure::new)?;
     let sources = launcher.with_defaults(setting_sources(arguments)?);
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {

@@ -32,7 +32,10 @@ pub use server::{Ready, Server, StartError};
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
-pub use {menzil_node::metadata::changes::check_defaults, signals::exit_on_early_signal};
+pub use {
+    menzil_node::metadata::changes::check_defaults,
+    signals::{exit_on_early_signal, ignore_user_signals},
+};
 
 /// Settings, their defaults, and how file, environment and flags are layered.
 pub mod config {

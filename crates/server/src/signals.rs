@@ -27,6 +27,17 @@ pub fn exit_on_early_signal() -> io::Result<()> {
     Ok(())
 }
 
+/// Keeps SIGUSR1 and SIGUSR2 from ending the process. They ask mosquitto to save its data and to print
+/// its subscriptions. Menzil's data is always saved.
+#[doc(hidden)]
+pub fn ignore_user_signals() -> io::Result<()> {
+    use signal_hook::consts::{SIGUSR1, SIGUSR2};
+    for signal in [SIGUSR1, SIGUSR2] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
+    Ok(())
+}
+
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
