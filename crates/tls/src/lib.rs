@@ -11,6 +11,7 @@ mod client;
 mod expiry;
 #[cfg(feature = "ureq")]
 mod https;
+mod issuers;
 mod name;
 mod name_constraints;
 mod path;
@@ -29,6 +30,7 @@ pub use client::{ClientPolicy, ClientVerifier};
 pub use expiry::{CaValidityError, allow_expired_ca, is_expired_ca_allowed};
 #[cfg(feature = "ureq")]
 pub use https::https_agent;
+pub use issuers::complete_chain;
 pub use name::attribute_text;
 pub use revocation::RevocationLists;
 pub use server::{Profile, ServerVerifier, Trust};

@@ -240,16 +240,17 @@ declare_settings! {
     /// `x-mqtt-qos`.
     mqtt_sender_headers: bool = false, Rule::Boolean;
     /// Where MQTT clients may connect from without a user name: `never`, `loopback` or `always`.
-    mqtt_anonymous: Anonymous = Anonymous::Loopback, Rule::OneOf(&["never", "loopback", "always"]);
+    mqtt_anonymous: Anonymous = Anonymous::Loopback,
+        Rule::OneOf(&["never", "loopback", "always"]), Reloadable;
     /// The user whose permissions and limits apply to anonymous clients, if it exists; empty for
     /// none.
     mqtt_anonymous_user: String = ANONYMOUS.to_owned(), Rule::Text;
     /// Whether an MQTT client with an unknown user name is treated as anonymous, whatever its
     /// password.
-    mqtt_unknown_as_anonymous: bool = false, Rule::Boolean;
+    mqtt_unknown_as_anonymous: bool = false, Rule::Boolean, Reloadable;
     /// As `mqtt_unknown_as_anonymous`, but topic rules apply by the name that the client gives, as
     /// in mosquitto without a password file.
-    mqtt_unverified_users: bool = false, Rule::Boolean;
+    mqtt_unverified_users: bool = false, Rule::Boolean, Reloadable;
     /// A mosquitto password file; its users may log in over MQTT only.
     mqtt_password_file: PathBuf = PathBuf::new(), Rule::Text, Reloadable;
     /// A mosquitto ACL file; its rules apply in addition to `mqtt_topics`.
@@ -414,6 +415,8 @@ declare_settings! {
     metrics_tls: Address = Address::off(), Rule::Listener;
     /// PEM file with the server's certificate, followed by its issuers.
     tls_certificate: PathBuf = PathBuf::new(), Rule::Text, Reloadable;
+    /// A PEM file or a directory with the issuers that `tls_certificate` lacks.
+    tls_issuers: PathBuf = PathBuf::new(), Rule::Text, Reloadable;
     /// PEM file with the private key of `tls_certificate`.
     tls_key: PathBuf = PathBuf::new(), Rule::Text, Reloadable;
     /// Passphrase of `tls_key`, if that is encrypted.

@@ -13,8 +13,9 @@ use super::rules::{Rule, rule_for_setting};
 use super::{LoginFrom, SanType, Settings, listeners};
 
 /// The settings that a listener may override, without the prefix `tls_`.
-const OVERRIDABLE_KEYS: [&str; 11] = [
+const OVERRIDABLE_KEYS: [&str; 12] = [
     "certificate",
+    "issuers",
     "key",
     "key_password",
     "client_ca",
@@ -31,6 +32,7 @@ const OVERRIDABLE_KEYS: [&str; 11] = [
 #[derive(Clone, PartialEq)]
 pub(crate) struct TlsOptions {
     pub(crate) certificate: PathBuf,
+    pub(crate) issuers: PathBuf,
     pub(crate) key: PathBuf,
     pub(crate) key_password: String,
     pub(crate) client_ca: PathBuf,
@@ -115,6 +117,7 @@ impl Settings {
         let table = self.tls_listeners.get(listener);
         Ok(TlsOptions {
             certificate: value_or_inherited(table, "certificate", &self.tls_certificate)?,
+            issuers: value_or_inherited(table, "issuers", &self.tls_issuers)?,
             key: value_or_inherited(table, "key", &self.tls_key)?,
             key_password: value_or_inherited(table, "key_password", &self.tls_key_password)?,
             client_ca: value_or_inherited(table, "client_ca", &self.tls_client_ca)?,

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_tls::{Authorities, ClientPolicy, ClientVerifier, can_issue, is_unusable_ca};
+use menzil_tls::{
+    Authorities, ClientPolicy, ClientVerifier, can_issue, complete_chain, is_unusable_ca,
+};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -43,6 +45,8 @@ struct SharedConfig {
 #[derive(PartialEq)]
 struct Files {
     chain: PemFile,
+    /// An error here is only a warning, because many clients do not need the issuers.
+    issuers: Result<Option<PemFile>, String>,
     key: PemFile,
     authorities: Option<PemFile>,
     revocations: Option<PemFile>,
@@ -216,6 +220,10 @@ impl Files {
         let client_ca = options.setting_name("client_ca");
         Ok(Self {
             chain: read_required("certificate", &options.certificate)?,
+            issuers: PemFile::read_file_or_directory(
+                &options.setting_name("issuers"),
+                &options.issuers,
+            ),
             key: read_required("key", &options.key)?,
             authorities: PemFile::read_file_or_directory(&client_ca, &options.client_ca)?,
             revocations: PemFile::read(&options.setting_name("client_crl"), &options.client_crl)?,
@@ -250,6 +258,14 @@ impl Files {
             .collect())
     }
 
+    fn possible_issuers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let issuers = self.issuers.as_ref()?;
+        match issuers.as_ref().or(self.authorities.as_ref()) {
+            Some(file) => file.certificates(),
+            None => Ok(Vec::new()),
+        }
+    }
+
     fn verifies_clients(&self) -> bool {
         self.authorities.is_some() || self.clients.is_some()
     }
@@ -274,13 +290,20 @@ impl Files {
             .collect();
 
         let name = |key: &str| options.setting_name(key);
-        let key = certified_key(
+        let mut key = certified_key(
             &self.chain,
             &self.key,
             &options.key_password,
             &name,
             &provider,
         )?;
+        match self.possible_issuers() {
+            Ok(candidates) => complete_chain(&mut key.cert, &candidates),
+            Err(reason) => log::warn(
+                "the certificate is served without further issuers",
+                &[("why", &reason)],
+            ),
+        }
 
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)

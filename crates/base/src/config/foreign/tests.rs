@@ -136,7 +136,7 @@ fn rabbitmq_listeners_bind_the_same_addresses() {
          ssl_options.fail_if_no_peer_cert = false\nmanagement.ssl.port = 15671\n\
          management.ssl.certfile = web\nmanagement.ssl.keyfile = k\nmanagement.ssl.cacertfile = ca",
         "amqp_tls = '*:5671'\ntls_client_ca = 'ca'\ntls_client_optional = ['amqp_tls']\n\
-         http = 'off'\ntls_listeners.http_tls = {certificate = 'web', client_ca = ''}",
+         http = 'off'\ntls_listeners.http_tls = {certificate = 'web', client_ca = '', issuers = 'ca'}",
     );
     let plugins = (
         "enabled_plugins",

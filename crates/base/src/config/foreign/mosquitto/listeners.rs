@@ -521,6 +521,11 @@ fn take_tls(
     };
     tls.insert("certificate".into(), certificate.path().into());
     tls.insert("key".into(), key.path().into());
+    if !tls.contains_key("client_ca")
+        && let Some(ca) = entries.take("cafile").or_else(|| entries.take("capath"))
+    {
+        tls.insert("issuers".into(), ca.path().into());
+    }
 
     if let Some(entry) = entries.take("tls_version") {
         match entry.first_word() {

@@ -89,7 +89,7 @@ const SECURITY_GROUPS: &[&str] = &[
 #[rustfmt::skip]
 const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["depth"], "no listener verifies clients with it"),
-    (&["cacertfile"], "the listener is off or does not verify clients; put issuers in certfile"),
+    (&["cacertfile"], "the listener is off"),
     (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
      "the listener is off; a backend's certificate and host name are always verified"),
     (&["certfile", "keyfile", "password", "versions", "ciphers", "crl_check", "crl_sources"],

@@ -383,6 +383,9 @@ impl Tls {
         };
         let verifies_clients = has_verify_peer || trust_store.is_some();
         if !verifies_clients {
+            if let Some(ca) = entries.take(&key("cacertfile")) {
+                self.options.insert("issuers".into(), ca.path().into());
+            }
             return Ok(());
         }
 
