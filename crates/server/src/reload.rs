@@ -1,9 +1,10 @@
-//! Reloads users, TLS files, topic rules (the MQTT access control lists) and the redirection of
-//! MQTT clients on SIGHUP. If any of them cannot be loaded, nothing changes.
+//! Reloads users, anonymous access, TLS files, topic rules (the MQTT access control lists) and the
+//! redirection of MQTT clients on SIGHUP. If any of them cannot be loaded, nothing changes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_base::config::{self, Settings, Sources};
+use menzil_base::config::{self, Anonymous, Listener, Settings, Sources};
 use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
@@ -28,7 +29,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     if trial::is_active() {
         crate::trial::restrict(&mut settings);
     }
-    let listeners = settings.listeners()?;
+    let listeners = settings_by_running_listener(&node.settings, &settings)?;
     // An MQTT listener can have its own users and topic rules, which are stored under a name called
     // its scope. Running listeners keep their scopes, so after a change they would get the wrong
     // users and rules, or none.
@@ -46,11 +47,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
     for (name, service) in services {
-        let listener_settings = listeners
-            .iter()
-            .find(|listener| listener.name == *name)
-            .map_or(&settings, |listener| &listener.settings);
-        service.reload(listener_settings, rules.clone());
+        service.reload(listeners.get(name).unwrap_or(&settings), rules.clone());
     }
 
     node.topic_rules.lock().clone_from(&rules);
@@ -64,6 +61,55 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
 
     warn_about_restart_settings(&node.settings, &settings);
     Ok(())
+}
+
+/// Returns the new settings of each running listener. A listener is found by its address, because the
+/// name of one in `mosquitto.conf` depends on its options.
+fn settings_by_running_listener(
+    running: &Settings,
+    reloaded: &Settings,
+) -> Result<BTreeMap<String, Settings>, String> {
+    let listeners = reloaded.listeners()?;
+    let mut by_name = BTreeMap::new();
+    for old in running.listeners()? {
+        let same = listeners
+            .iter()
+            .filter(|new| new.address == old.address && new.protocol == old.protocol)
+            .min_by_key(|new| new.name != old.name);
+        let settings = match same {
+            // Certificates and client CAs are stored by name.
+            Some(new)
+                if new.name != old.name && old.is_tls && old.address.host_and_port().is_some() =>
+            {
+                return Err(format!(
+                    "the TLS listener on {} has changed: restart",
+                    old.address
+                ));
+            }
+            Some(new) => new.settings.clone(),
+            None => settings_of_moved(&old, &listeners, reloaded),
+        };
+        by_name.insert(old.name, settings);
+    }
+    Ok(by_name)
+}
+
+/// A listener that was moved or removed keeps its address until a restart. It must not get the anonymous
+/// access that is meant for another address.
+fn settings_of_moved(old: &Listener, listeners: &[Listener], reloaded: &Settings) -> Settings {
+    let mut settings = listeners
+        .iter()
+        .find(|new| new.name == old.name)
+        .map_or(reloaded, |new| &new.settings)
+        .clone();
+    settings.mqtt_anonymous = match (old.settings.mqtt_anonymous, settings.mqtt_anonymous) {
+        (Anonymous::Never, _) | (_, Anonymous::Never) => Anonymous::Never,
+        (Anonymous::Always, Anonymous::Always) => Anonymous::Always,
+        (Anonymous::Loopback, _) | (_, Anonymous::Loopback) => Anonymous::Loopback,
+    };
+    settings.mqtt_unverified_users &= old.settings.mqtt_unverified_users;
+    settings.mqtt_unknown_as_anonymous &= old.settings.mqtt_unknown_as_anonymous;
+    settings
 }
 
 fn warn_about_restart_settings(running: &Settings, reloaded: &Settings) {

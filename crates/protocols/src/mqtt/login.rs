@@ -91,9 +91,7 @@ pub(super) fn check_resumed(
     from: IpAddr,
     vhost: &Name,
 ) -> Result<(), LoginRefusal> {
-    if identity.is_anonymous {
-        check_anonymous(service, from)?;
-    }
+    service.check_anonymous_identity(identity, from)?;
     if !matches_login_settings(service, identity, vhost) {
         return Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
@@ -114,9 +112,6 @@ fn matches_login_settings(service: &Service, identity: &Identity, vhost: &Name) 
         return false;
     }
     if identity.is_certificate_only && !accepts_any_certificate_name(service) {
-        return false;
-    }
-    if identity.unverified_name.is_some() && service.unknown_user != UnknownUserPolicy::Unverified {
         return false;
     }
     identity.listener_scope == service.scope
@@ -248,13 +243,14 @@ async fn check_password(
     let is_unknown_user = || {
         node.users.password_fingerprint(user).is_none() || table.is_other_listener_user(user, scope)
     };
+    let unknown_user = service.reloadable_settings().unknown_user;
     // Depending on the settings, a user name that this listener does not know is admitted as an
     // anonymous client.
-    if service.unknown_user != UnknownUserPolicy::Checked
+    if unknown_user != UnknownUserPolicy::Checked
         && is_unknown_user()
         && let Ok(mut identity) = admit_anonymous(node, service, from)
     {
-        if service.unknown_user == UnknownUserPolicy::Unverified && !user.is_empty() {
+        if unknown_user == UnknownUserPolicy::Unverified && !user.is_empty() {
             identity = anonymous::with_unverified_name(node, identity, user).ok_or(LoginRefusal {
                 reason: ReasonCode::BadCredentials,
                 explanation: "an unverified user name and mqtt_anonymous_user may have 253 bytes \
@@ -385,8 +381,30 @@ fn admit_anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Ident
     Ok(anonymous::identity(node, service.anonymous_user.clone()))
 }
 
+impl Service {
+    /// Checks that the current settings still admit a client, if it has logged in as anonymous.
+    pub(crate) fn check_anonymous_identity(
+        &self,
+        identity: &Identity,
+        from: IpAddr,
+    ) -> Result<(), LoginRefusal> {
+        if identity.is_anonymous {
+            check_anonymous(self, from)?;
+        }
+        if identity.unverified_name.is_some()
+            && self.reloadable_settings().unknown_user != UnknownUserPolicy::Unverified
+        {
+            return Err(LoginRefusal {
+                reason: ReasonCode::NotAuthorized,
+                explanation: "the listener no longer accepts unverified user names",
+            });
+        }
+        Ok(())
+    }
+}
+
 fn check_anonymous(service: &Service, from: IpAddr) -> Result<(), LoginRefusal> {
-    match service.anonymous {
+    match service.reloadable_settings().anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(LoginRefusal {
             reason: ReasonCode::NotAuthorized,
             explanation: "anonymous clients may connect over loopback only: configure a user name and \

@@ -42,11 +42,8 @@ pub(crate) struct Service {
     /// The listener's name if it has its own password files, rule files or mount point. Otherwise
     /// it is empty, and the listener shares those of the server.
     pub(crate) scope: Name,
-    /// Where anonymous clients may connect from.
-    pub(crate) anonymous: Anonymous,
     /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
-    pub(crate) unknown_user: UnknownUserPolicy,
     /// Whether a client certificate identifies the user.
     pub(crate) certificate_login: bool,
     /// Whether a certificate is accepted even if its name is not that of a known user.
@@ -78,6 +75,9 @@ pub(crate) enum UnknownUserPolicy {
 
 /// The settings that a reload changes.
 pub(super) struct ReloadableSettings {
+    /// Where anonymous clients may connect from.
+    pub(super) anonymous: Anonymous,
+    pub(super) unknown_user: UnknownUserPolicy,
     /// The rules that restrict access to topics, if there are any.
     pub(super) rules: Option<Arc<TopicRules>>,
     /// The reason code with which all clients are redirected, if `mqtt_redirect` is set.
@@ -145,12 +145,10 @@ impl Service {
             vhost,
             is_vhost_fixed,
             exchange: Name::truncated_from(settings.mqtt_exchange.as_bytes()),
-            anonymous: settings.mqtt_anonymous,
             anonymous_user: match settings.mqtt_anonymous_user.as_bytes() {
                 [] => Name::from(menzil_base::config::ANONYMOUS),
                 user => Name::truncated_from(user),
             },
-            unknown_user: UnknownUserPolicy::from_settings(settings),
             certificate_login: settings.mqtt_certificate_login,
             certificate_any_user: settings.mqtt_certificate_any_user,
             open_connections: AtomicUsize::new(0),
@@ -264,6 +262,8 @@ impl UnknownUserPolicy {
 impl ReloadableSettings {
     fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {
+            anonymous: settings.mqtt_anonymous,
+            unknown_user: UnknownUserPolicy::from_settings(settings),
             rules,
             redirect: match settings.mqtt_redirect {
                 Redirect::Off => None,

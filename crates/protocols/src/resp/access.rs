@@ -216,9 +216,11 @@ impl Connection {
         }
 
         let identity = Arc::clone(&client.access.identity);
-        let revocation = client
-            .access
-            .revocation_reason(node, connection, connection.peer.ip());
+        let from = connection.peer.ip();
+        let revocation = match client.service.check_anonymous_identity(&identity, from) {
+            Ok(()) => client.access.revocation_reason(node, connection, from),
+            Err(refusal) => Some(refusal.explanation.to_owned()),
+        };
         client.access.replace(
             client
                 .service

@@ -284,9 +284,15 @@ impl Connection {
     fn revoke_if_invalid(&self, identity: &Identity) -> Option<ReasonCode> {
         let node = &self.state.node;
         let connection = &self.state.connection;
-        let reason = self
-            .access
-            .revocation_reason(node, connection, self.address())?;
+        let reason = match self
+            .service
+            .check_anonymous_identity(identity, self.address())
+        {
+            Ok(()) => self
+                .access
+                .revocation_reason(node, connection, self.address())?,
+            Err(refusal) => refusal.explanation.to_owned(),
+        };
         let user = identity.name.as_bytes();
         self.warn("login is no longer valid", user, &[("why", &reason)]);
 
