@@ -25,6 +25,7 @@ mod progress;
 mod quota;
 mod review;
 mod sample;
+mod share;
 mod stall;
 mod story;
 pub(crate) mod summary;

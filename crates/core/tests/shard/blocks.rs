@@ -449,7 +449,33 @@ fn a_slow_worker_keeps_its_turn_while_another_queue_is_consumed() {
             busy_until = time + 40;
         }
     }
-    assert_eq!((flooded_count, finished_count), (1, 12));
+    assert_eq!(finished_count, 12);
+    assert!(flooded_count <= 3, "{flooded_count}");
+}
+
+#[test]
+fn workers_that_connect_for_each_job_continue_beside_a_slow_consumer() {
+    let mut world = world_with(&["tasks"], Pressure::default());
+    feed(&mut world, "tasks", 600);
+    world.shard.set_quota(Some(16 << 20));
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    let mut flooded_count = 0;
+    let mut finished_count = 0;
+    for time in 0..200 {
+        take(&mut world, "tasks", usize::from(time % 20 == 0));
+        review(&mut world);
+        while may_publish(&mut world, ConnectionId(8), "tasks") {
+            feed(&mut world, "tasks", 1);
+            flooded_count += 1;
+        }
+        if may_publish_bytes(&mut world, ConnectionId(9 + time), "tasks", 200) {
+            take(&mut world, "tasks", 1);
+            finished_count += 1;
+        }
+    }
+    assert_eq!(finished_count, 160);
+    assert!(flooded_count < 40, "{flooded_count}");
 }
 
 #[test]

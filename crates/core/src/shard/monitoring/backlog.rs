@@ -106,8 +106,8 @@ pub(super) struct Measurement {
     pub(super) removed_count: u64,
     /// Whether a consumer removes messages. The readers of a stream do not.
     pub(super) has_consumer: bool,
-    /// Whether its consumers hold unacknowledged deliveries.
-    pub(super) awaits_acknowledgement: bool,
+    /// Identifies the oldest unsettled entry, if consumers hold unacknowledged deliveries.
+    pub(super) oldest_delivery: Option<u64>,
     /// Whether the backlog's own limit keeps it from growing.
     pub(super) is_at_limit: bool,
 }
@@ -138,7 +138,7 @@ impl Measurement {
             memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
             removed_count: 0,
             has_consumer: session.is_connected(),
-            awaits_acknowledgement: false,
+            oldest_delivery: None,
             is_at_limit: backlog.count > 0
                 && session.settings.exceeds_length_limit(
                     slightly_above(backlog.count, backlog.count),
@@ -167,17 +167,9 @@ impl Measurement {
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,
-            awaits_acknowledgement: (has_consumer || matches!(queue.role, QueueRole::Classic))
-                && index.unsettled_count() > queue.pending_dead_letter_count()
-                && !queue.definition.id.is_backlog(),
+            oldest_delivery: oldest_delivery(queue, has_consumer),
             is_at_limit: is_at_limit(queue),
         }
-    }
-
-    /// Estimates the size of the messages that have left since an earlier `removed_count`.
-    pub(super) fn freed_bytes_since(&self, removed_count: Option<u64>) -> u64 {
-        let count = removed_count.map_or(0, |count| self.removed_count.saturating_sub(count));
-        count * self.message_bytes.div_ceil(self.message_count.max(1))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -192,6 +184,18 @@ impl Measurement {
 
 pub(super) fn message_bytes(queue: &Queue) -> u64 {
     queue.index.ready_total_bytes() + queue.index.unsettled_bytes()
+}
+
+fn oldest_delivery(queue: &Queue, has_consumer: bool) -> Option<u64> {
+    // A classic queue can have deliveries of `basic.get`.
+    let has_deliveries = (has_consumer || matches!(queue.role, QueueRole::Classic))
+        && queue.index.unsettled_count() > queue.pending_dead_letter_count()
+        && !queue.definition.id.is_backlog();
+    if has_deliveries {
+        queue.index.oldest_unsettled_counter(queue.order)
+    } else {
+        None
+    }
 }
 
 fn is_at_limit(queue: &Queue) -> bool {

@@ -17,6 +17,7 @@ use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::stall::StallCredit;
+use super::work::WorkMeter;
 use crate::queue::QueueTable;
 
 /// Why a publish must wait, in at most 255 bytes. It names the backlog.
@@ -75,8 +76,7 @@ pub(super) struct Block {
     pub(super) bytes: u64,
     /// The stage of the resource at the block's first review.
     pub(super) first_stage: Option<Stage>,
-    /// The backlog's `Measurement::removed_count` at the last review.
-    pub(super) removed_count: Option<u64>,
+    pub(super) meter: WorkMeter,
     pub(super) credit: StallCredit,
 }
 
@@ -163,7 +163,7 @@ impl TrackedBacklog {
                 cause: id,
                 bytes: self.growth.bytes(resource),
                 first_stage: None,
-                removed_count: None,
+                meter: WorkMeter::default(),
                 credit: StallCredit::default(),
             }));
             return true;
@@ -306,7 +306,7 @@ impl Blocks {
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
             first_stage: None,
-            removed_count: None,
+            meter: WorkMeter::default(),
             credit: StallCredit::default(),
             ..*block
         };

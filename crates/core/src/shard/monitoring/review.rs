@@ -107,7 +107,7 @@ impl Shard {
                     && (queue.definition.exclusive || queue.definition.auto_delete)
             });
         let may_take_results =
-            measurement.has_consumer && !id.is_backlog() && bytes < quota.work.largest_bytes / 16;
+            measurement.has_consumer && !id.is_backlog() && bytes < quota.work.largest_bytes() / 16;
         (is_temporary || may_take_results)
             && bytes < SPARED_QUEUE_BYTES_MAX
             && quota.excess().bytes < EXCESS_BYTES_MAX
@@ -199,12 +199,11 @@ impl Shard {
             block
                 .first_stage
                 .get_or_insert(*blocks.pressure.get(block.resource));
-            let previous = block.removed_count.replace(measurement.removed_count);
-            let should_retry = block.credit.review(
-                measurement.freed_bytes_since(previous),
-                excess.remaining_bytes(),
-                measurement.awaits_acknowledgement,
-            );
+            let work = block.meter.update(measurement);
+            let should_retry =
+                block
+                    .credit
+                    .review(work, measurement.message_bytes, excess.remaining_bytes());
             blocks.ended_count += u64::from(should_retry);
         }
     }
@@ -343,11 +342,7 @@ impl Shard {
             let should_retry = if quota.is_reached {
                 let remaining_bytes = quota.remaining_bytes();
                 let work = quota.work.finish_scan();
-                quota.credit.review(
-                    work.freed_bytes,
-                    remaining_bytes,
-                    work.awaits_acknowledgement,
-                )
+                quota.credit.review(work, *sum_bytes, remaining_bytes)
             } else {
                 was_reached
             };

@@ -9,6 +9,9 @@ use std::collections::BTreeSet;
 
 use menzil_model::ConnectionId;
 
+use super::share::SharedCredit;
+use super::work::Work;
+
 /// A backlog has stalled after this many reviews, about three seconds, in which nothing has left it.
 const STALL_REVIEWS: u32 = 30;
 /// A turn ends when its holder has waited for credit during this many reviews.
@@ -31,6 +34,8 @@ pub(super) struct StallCredit {
     offered_bytes: Option<u64>,
     /// The connections that have a turn, or have lost one in this round.
     tried: BTreeSet<ConnectionId>,
+    /// This exists once a delivery has been unacknowledged for as long as a stall takes.
+    shared: Option<SharedCredit>,
     failed_rounds: u32,
     idle_reviews: u32,
 }
@@ -50,6 +55,13 @@ struct Turn {
 impl StallCredit {
     /// Returns whether the connection may publish `bytes`, and deducts them if so.
     pub(super) fn try_use(&mut self, connection: ConnectionId, bytes: u64) -> bool {
+        self.shared
+            .as_mut()
+            .is_some_and(|shared| shared.try_use(connection, bytes))
+            || self.try_use_turn(connection, bytes)
+    }
+
+    fn try_use_turn(&mut self, connection: ConnectionId, bytes: u64) -> bool {
         self.take_offer(connection);
         let Some(index) = self.turns.iter().position(|turn| turn.holder == connection) else {
             return false;
@@ -67,7 +79,7 @@ impl StallCredit {
 
     fn take_offer(&mut self, connection: ConnectionId) {
         if let Some(bytes) = self.offered_bytes
-            && !self.is_held_by(connection)
+            && !self.has_turn(connection)
             && self.tried.len() < CONNECTIONS_MAX
             && self.tried.insert(connection)
         {
@@ -79,20 +91,34 @@ impl StallCredit {
     }
 
     pub(super) fn is_held_by(&self, connection: ConnectionId) -> bool {
+        self.has_turn(connection)
+            || self
+                .shared
+                .as_ref()
+                .is_some_and(|shared| shared.is_used_by(connection))
+    }
+
+    fn has_turn(&self, connection: ConnectionId) -> bool {
         self.turns.iter().any(|turn| turn.holder == connection)
     }
 
-    /// Renews the credit of a backlog that `freed_bytes` have left since the last review, and that may
-    /// grow by `remaining_bytes`. Returns whether a waiting publisher should try again.
-    pub(super) fn review(
-        &mut self,
-        freed_bytes: u64,
-        remaining_bytes: u64,
-        awaits_acknowledgement: bool,
-    ) -> bool {
+    /// Renews the credit of a backlog that has `bytes`, and may grow by `remaining_bytes`. Returns
+    /// whether a waiting publisher should try again.
+    pub(super) fn review(&mut self, work: Work, bytes: u64, remaining_bytes: u64) -> bool {
+        if work.unacknowledged_reviews >= STALL_REVIEWS {
+            self.shared.get_or_insert_default();
+        }
+        let has_more = self
+            .shared
+            .as_mut()
+            .is_some_and(|shared| shared.review(bytes, remaining_bytes));
+        self.review_turns(work, remaining_bytes) || has_more
+    }
+
+    fn review_turns(&mut self, work: Work, remaining_bytes: u64) -> bool {
         self.end_turns();
-        if freed_bytes > 0 {
-            return self.record_progress(freed_bytes);
+        if work.freed_bytes > 0 {
+            return self.record_progress(work.freed_bytes);
         }
         self.idle_reviews += 1;
         if self.idle_reviews < self.idle_reviews_max() {
@@ -104,6 +130,7 @@ impl StallCredit {
             self.tried.clear();
             self.failed_rounds += 1;
         }
+        let awaits_acknowledgement = work.unacknowledged_reviews > 0;
         self.offered_bytes = awaits_acknowledgement
             .then_some((remaining_bytes / 128).clamp(1, FIRST_CREDIT_BYTES_MAX));
         awaits_acknowledgement

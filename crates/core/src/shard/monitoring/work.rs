@@ -1,48 +1,87 @@
-//! The *work queues* of a virtual host that has reached its quota: the larger ones among the queues
-//! with unacknowledged deliveries. Their consumers can end the block, so they must not stall.
+//! Follows the work of the consumers that can end a block.
+//!
+//! At the quota, they consume the *work queues*: the larger ones among the queues with unacknowledged
+//! deliveries.
 
 use menzil_model::{Map, QueueId};
 
 use super::backlog::Measurement;
 
-#[derive(Debug, Default)]
-pub(super) struct WorkQueues {
-    /// The last `Measurement::removed_count` of each work queue.
-    removed_counts: Map<QueueId, u64>,
-    /// The size of the largest work queue in the last complete scan.
-    pub(super) largest_bytes: u64,
-    scan: WorkScan,
+/// What consumers have done between two reviews.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Work {
+    /// An estimate of the size of the messages that have left.
+    pub(super) freed_bytes: u64,
+    /// For how many reviews the oldest unacknowledged delivery has been the same, or 0 without one.
+    pub(super) unacknowledged_reviews: u32,
 }
 
-/// What one scan of all queues has found.
+/// What the last review has found in one queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WorkMeter {
+    removed_count: Option<u64>,
+    oldest_delivery: Option<u64>,
+    unacknowledged_reviews: u32,
+}
+
+impl WorkMeter {
+    pub(super) fn update(&mut self, measurement: &Measurement) -> Work {
+        let count = measurement.removed_count;
+        let previous_count = self.removed_count.replace(count).unwrap_or(count);
+        let average_bytes = measurement
+            .message_bytes
+            .div_ceil(measurement.message_count.max(1));
+        if self.oldest_delivery != measurement.oldest_delivery {
+            self.oldest_delivery = measurement.oldest_delivery;
+            self.unacknowledged_reviews = 0;
+        }
+        self.unacknowledged_reviews += u32::from(self.oldest_delivery.is_some());
+        Work {
+            freed_bytes: count.saturating_sub(previous_count) * average_bytes,
+            unacknowledged_reviews: self.unacknowledged_reviews,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct WorkScan {
-    removed_counts: Map<QueueId, u64>,
+pub(super) struct WorkQueues {
+    last_scan: Scan,
+    scan: Scan,
+}
+
+#[derive(Debug, Default)]
+struct Scan {
+    meters: Map<QueueId, WorkMeter>,
     largest_bytes: u64,
-    pub(super) freed_bytes: u64,
-    pub(super) awaits_acknowledgement: bool,
+    work: Work,
 }
 
 impl WorkQueues {
-    pub(super) fn observe(&mut self, id: QueueId, measurement: &Measurement) {
-        let previous = self.removed_counts.get(&id).copied();
-        let bytes = measurement.message_bytes;
-        // A worker that polls holds no delivery between two tasks.
-        let is_worked = measurement.awaits_acknowledgement || previous.is_some();
-        if !is_worked || bytes <= self.largest_bytes / 4 {
-            return;
-        }
-        let scan = &mut self.scan;
-        scan.removed_counts.insert(id, measurement.removed_count);
-        scan.largest_bytes = scan.largest_bytes.max(bytes);
-        scan.freed_bytes += measurement.freed_bytes_since(previous);
-        scan.awaits_acknowledgement |= measurement.awaits_acknowledgement;
+    pub(super) fn largest_bytes(&self) -> u64 {
+        self.last_scan.largest_bytes
     }
 
-    pub(super) fn finish_scan(&mut self) -> WorkScan {
-        let mut scan = std::mem::take(&mut self.scan);
-        self.removed_counts = std::mem::take(&mut scan.removed_counts);
-        self.largest_bytes = scan.largest_bytes;
-        scan
+    pub(super) fn observe(&mut self, id: QueueId, measurement: &Measurement) {
+        let previous = self.last_scan.meters.get(&id).copied();
+        let bytes = measurement.message_bytes;
+        // A worker that polls holds no delivery between two tasks.
+        let is_worked = measurement.oldest_delivery.is_some() || previous.is_some();
+        if !is_worked || bytes <= self.largest_bytes() / 4 {
+            return;
+        }
+        let mut meter = previous.unwrap_or_default();
+        let work = meter.update(measurement);
+        self.scan.meters.insert(id, meter);
+        self.scan.largest_bytes = self.scan.largest_bytes.max(bytes);
+        let total = &mut self.scan.work;
+        total.freed_bytes += work.freed_bytes;
+        total.unacknowledged_reviews = total
+            .unacknowledged_reviews
+            .max(work.unacknowledged_reviews);
+    }
+
+    pub(super) fn finish_scan(&mut self) -> Work {
+        self.last_scan = std::mem::take(&mut self.scan);
+        self.last_scan.work
     }
 }
