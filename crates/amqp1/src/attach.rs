@@ -439,7 +439,7 @@ impl Session {
         send_acceptance(cx, channel, &attach, &requested, slot, &terminus, is_stream);
         if let LinkSlot::Incoming(incoming) = slot {
             // Give the client its initial link credit, so that it can start to send.
-            incoming.grant_credit(cx, &mut self.window);
+            incoming.grant_credit(cx, &mut self.window, cx.credit_bytes_max);
         }
     }
 

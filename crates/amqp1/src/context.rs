@@ -131,6 +131,8 @@ pub(crate) struct Context {
     pub(crate) renewals: Vec<FlowRenewal>,
     /// Whether a resource alarm is blocking publishers.
     pub(crate) is_alarm_active: bool,
+    /// See [`crate::Endpoint::set_credit_bytes_max`].
+    pub(crate) credit_bytes_max: Option<u64>,
     /// The number of sending links that the client has ever attached. It gives each such link a
     /// unique serial number.
     pub(crate) sender_count: u64,

@@ -50,6 +50,7 @@ impl Endpoint {
             management_request: None,
             renewals: Vec::new(),
             is_alarm_active: false,
+            credit_bytes_max: None,
             sender_count: 0,
             assembling_bytes: 0,
             blocked_bytes: 0,
@@ -320,6 +321,21 @@ impl Endpoint {
         }
     }
 
+    /// Limits the size of the messages that a link gets credit for, if the connection also receives.
+    /// The client's dispositions wait behind those messages while its input is throttled.
+    pub fn set_credit_bytes_max(&mut self, bytes_max: Option<u64>) {
+        self.cx.credit_bytes_max = bytes_max;
+    }
+
+    fn has_outgoing_link(&self) -> bool {
+        let mut slots = self
+            .sessions
+            .iter()
+            .flatten()
+            .flat_map(|session| &session.slots);
+        slots.any(|slot| matches!(slot, LinkSlot::Outgoing(_)))
+    }
+
     /// The bytes of messages that are partly received.
     pub fn assembling_bytes(&self) -> u64 {
         self.cx.assembling_bytes
@@ -335,12 +351,16 @@ impl Endpoint {
     pub fn flush(&mut self) {
         self.cx.output.flush();
         while let Some(FlowRenewal { channel, handle }) = self.cx.renewals.pop() {
+            let bytes_max = match self.cx.credit_bytes_max {
+                Some(bytes) if self.has_outgoing_link() => Some(bytes),
+                Some(_) | None => None,
+            };
             let Some(Some(session)) = self.sessions.get_mut(usize::from(channel)) else {
                 continue;
             };
             if let Some(handle) = handle {
                 if let Some(LinkSlot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
-                    incoming.grant_credit(&mut self.cx, &mut session.window);
+                    incoming.grant_credit(&mut self.cx, &mut session.window, bytes_max);
                 }
             } else if session.window.is_incoming_half_used() && !self.cx.is_alarm_active {
                 session.window.send_session_flow(&mut self.cx);

@@ -20,6 +20,9 @@ use crate::wire::{NO_COMMIT, OutcomeRange, RELEASED};
 /// The link credit that the broker grants to a sender.
 const CREDIT: u32 = 1000;
 const MANAGEMENT_CREDIT: u32 = 8;
+const LIMITED_CREDIT_MIN: u32 = 2;
+/// The size that is assumed for messages before the first has arrived.
+const FIRST_MESSAGE_BYTES: u64 = 32 << 10;
 
 /// The standard's limit of a delivery tag.
 const TAG_BYTES_MAX: usize = 32;
@@ -48,6 +51,9 @@ pub(crate) struct IncomingLink {
     pub(crate) target: Target,
     /// The link's `snd-settle-mode`, if the client gave one.
     pub(crate) sender_mode: Option<u32>,
+    /// The last credit that was granted, and the bytes that have arrived since.
+    granted_credit: u32,
+    received_bytes: u64,
     /// The number of the current delivery, which is being received or published.
     delivery_id: u32,
     is_settled: bool,
@@ -76,6 +82,8 @@ impl IncomingLink {
             link,
             target,
             sender_mode,
+            granted_credit: 0,
+            received_bytes: 0,
             delivery_id: 0,
             is_settled: false,
             tag: Vec::new(),
@@ -85,18 +93,33 @@ impl IncomingLink {
         }
     }
 
-    #[inline]
-    fn full_credit(&self) -> u32 {
+    fn full_credit(&self, bytes_max: Option<u64>) -> u32 {
         if matches!(self.target, Target::Management) {
-            MANAGEMENT_CREDIT
-        } else {
-            CREDIT
+            return MANAGEMENT_CREDIT;
         }
+        let Some(bytes_max) = bytes_max else {
+            return CREDIT;
+        };
+        let received_count = self.granted_credit.saturating_sub(self.link.credit);
+        let message_bytes = self
+            .received_bytes
+            .checked_div(received_count.into())
+            .unwrap_or(FIRST_MESSAGE_BYTES);
+        u32::try_from(bytes_max / message_bytes.max(1))
+            .unwrap_or(CREDIT)
+            .clamp(LIMITED_CREDIT_MIN, CREDIT)
     }
 
-    /// Restores the link's full credit, and tells the client.
-    pub(crate) fn grant_credit(&mut self, cx: &mut Context, window: &mut Window) {
-        self.link.credit = self.full_credit();
+    /// Restores the link's full credit, and tells the client. Credit is never taken back.
+    pub(crate) fn grant_credit(
+        &mut self,
+        cx: &mut Context,
+        window: &mut Window,
+        bytes_max: Option<u64>,
+    ) {
+        self.link.credit = self.full_credit(bytes_max).max(self.link.credit);
+        self.granted_credit = self.link.credit;
+        self.received_bytes = 0;
         window.send_flow(cx, &self.link.flow_fields());
     }
 
@@ -120,6 +143,7 @@ impl IncomingLink {
             ));
         }
 
+        self.received_bytes += frame.payload.len() as u64;
         self.is_settled |= frame.is_settled;
         self.check_message_size(cx, frame)?;
         if frame.has_more && !frame.is_aborted {
@@ -167,7 +191,7 @@ impl IncomingLink {
     #[inline]
     fn consume_credit(&mut self, cx: &mut Context, channel: u16) {
         self.link.count_delivery();
-        if self.link.credit == self.full_credit() / 2 {
+        if self.link.credit == self.granted_credit / 2 {
             cx.renewals.push(FlowRenewal {
                 channel,
                 handle: Some(self.link.handle),

@@ -40,6 +40,10 @@ pub(super) enum Stage {
     Ended,
 }
 
+/// The messages that a link gets credit for near a limit or under a quota, and during a block.
+const LIMITED_CREDIT_BYTES: u64 = 2 << 20;
+const BLOCKED_CREDIT_BYTES: u64 = 128 << 10;
+
 /// What an executor keeps between reads.
 #[derive(Default)]
 pub(super) struct ExecutorState {
@@ -50,6 +54,8 @@ pub(super) struct ExecutorState {
     /// The number of bytes that the client has published since a resource alarm closed its session
     /// windows, or `None` if there is no alarm.
     pub(super) bytes_since_alarm: Option<u64>,
+    /// The limit on link credit that the endpoint has.
+    credit_bytes_max: Option<u64>,
 }
 
 impl FrameHandler for Connection {
@@ -224,6 +230,22 @@ impl Connection {
         self.state.connection.outbound().amqp1().map(work)
     }
 
+    /// Limits the link credit while the connection may soon be throttled.
+    fn update_credit_limit(&mut self) {
+        let bytes_max = match self.state.connection.shard() {
+            Some(shard) if shard.has_blocks() => Some(BLOCKED_CREDIT_BYTES),
+            Some(shard) if shard.needs_backlog_review() => Some(LIMITED_CREDIT_BYTES),
+            Some(_) | None => None,
+        };
+        if self.executor_state.credit_bytes_max != bytes_max
+            && self
+                .with_endpoint(|endpoint| endpoint.set_credit_bytes_max(bytes_max))
+                .is_some()
+        {
+            self.executor_state.credit_bytes_max = bytes_max;
+        }
+    }
+
     /// Tells the endpoint when an alarm has begun or ended.
     fn update_endpoint_alarm(&mut self) {
         let is_alarmed = self.state.node.alarms.is_past_watermark();
@@ -306,6 +328,7 @@ impl Connection {
 
     /// Executes the waiting actions and the complete frames in one batch. Returns the bytes used.
     fn execute(&mut self, input: &[u8]) -> usize {
+        self.update_credit_limit();
         let ConnectionState {
             node,
             connection,

@@ -287,3 +287,14 @@ def test_a_link_on_another_node_waits_unless_it_only_moves_messages(scene):
     assert ready(conn, "q") == 0
     api.delete(QUOTA)
     until(lambda: ready(conn, "q") == 1)
+
+
+def test_a_throttled_amqp1_sender_gets_little_credit_beside_a_receiver(node):
+    broker = node()
+    block(broker.api())
+    session = session_on(broker)
+    session.receiver("/queues/full", 1).receive()
+    sender = session.sender("/queues/q")
+    for _ in range(40):
+        assert sender.publish(bytes(10_000)) == rawamqp1.ACCEPTED
+        assert sender.credit <= 13
