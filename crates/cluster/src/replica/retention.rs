@@ -46,6 +46,7 @@ impl SnapshotState {
         };
         let kept_bytes = context.journal_bytes_written.saturating_sub(journal_bytes);
         kept_bytes <= context.nodes.resources.catch_up_bytes
+            && context.nodes.resources.has_disk_space
             && context.journal.space() == Space::Ample
     }
 }

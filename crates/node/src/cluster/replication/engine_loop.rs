@@ -164,7 +164,7 @@ fn resources(node: &Node) -> Resources {
         spare_bytes: headroom_bytes.saturating_sub(reserved_bytes),
         // The log for the others is given up only when the next segment would raise the alarm.
         catch_up_bytes: if headroom_bytes < segment_bytes {
-            segment_bytes
+            segment_bytes / 4
         } else {
             u64::MAX
         },

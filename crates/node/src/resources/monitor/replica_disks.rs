@@ -81,7 +81,12 @@ pub(crate) async fn watch(node: Arc<Node>) {
         while sending.try_join_next().is_some() {}
         let stage = node.alarms.pressure.lock().disk;
         let is_sending = node.alarms.snapshot_count.load(Ordering::Relaxed) > 0;
-        let write_charge_factor = throttle.update(is_sending, stage, node.journal.counters().bytes);
+        let write_charge_factor = throttle.update(
+            Instant::now(),
+            is_sending,
+            stage,
+            node.journal.counters().bytes,
+        );
         review_reports(&node, write_charge_factor);
         let headroom_bytes = match stage {
             Stage::Blocking { headroom_bytes } => Some(headroom_bytes),
