@@ -39,6 +39,8 @@ pub(super) struct QueueCheck {
     /// The queues of this examination that have dead-lettered messages.
     dead_letter_sources: Vec<QueueView>,
     paused: Vec<QueueView>,
+    /// The queues whose waiting dead letters have lost their exchange.
+    without_exchange: Vec<QueueView>,
     old_messages: old_messages::OldMessageCheck,
     thresholds: thresholds::ThresholdCheck,
 }
@@ -90,6 +92,7 @@ impl QueueCheck {
         self.thresholds.begin(now_ms);
         self.suspects = Vec::new();
         self.paused = Vec::new();
+        self.without_exchange = Vec::new();
         self.dead_letter_sources = Vec::new();
     }
 
@@ -98,6 +101,9 @@ impl QueueCheck {
         self.thresholds.observe(queue, now);
         if queue.is_paused {
             self.paused.push(queue.clone());
+        }
+        if queue.waiting_dead_letters > 0 && queue.dead_letter_route().is_none() {
+            self.without_exchange.push(queue.clone());
         }
         let length = queue.ready + queue.unsettled;
         let counters = &queue.counters;
@@ -152,6 +158,14 @@ impl QueueCheck {
                 host.audience(),
                 queue.definition.name.as_bytes(),
                 || Some(controls::pause_finding(host, &queue)),
+            );
+        }
+        for queue in std::mem::take(&mut self.without_exchange) {
+            report.add_lazily(
+                Kind::OnHold,
+                host.audience(),
+                queue.definition.name.as_bytes(),
+                || Some(dead_letters::missing_exchange_finding(host, &queue)),
             );
         }
         let mut suspects = std::mem::take(&mut self.suspects);

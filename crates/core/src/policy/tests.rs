@@ -508,7 +508,6 @@ fn reference_settings(
                 exchange: Name::from(exchange),
                 routing_key: None,
                 at_least_once: false,
-                is_removed: false,
             })
         }),
         ..Settings::default()

@@ -285,11 +285,6 @@ impl PendingDeadLetters {
         self.wait_lists.next_retry_at()
     }
 
-    /// Schedules an immediate retry of all refused dead letters, so that no new one overtakes them.
-    pub(crate) fn retry_all_now(&mut self) {
-        self.wait_lists.retry_all_now();
-    }
-
     /// Schedules an immediate retry of the dead letters for `target`, because it has
     /// room again.
     pub(crate) fn retry_target_queue_now(&mut self, target: QueueId) {

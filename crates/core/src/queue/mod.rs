@@ -432,22 +432,6 @@ impl Queue {
         item.must_stay_decoded = !item.durable && item.is_journaled() && self.is_durable();
     }
 
-    /// Completes the removal of a dead-letter exchange. Call it when no dead letter is pending.
-    #[inline]
-    pub(crate) fn forget_removed_dead_letter_exchange(&mut self, now: u64) {
-        if self
-            .settings
-            .dead_letters
-            .as_ref()
-            .is_some_and(|settings| settings.is_removed)
-            && self.next_expiry().is_none_or(|time| time > now)
-        {
-            let mut settings = (*self.settings).clone();
-            settings.dead_letters = None;
-            self.settings = settings.into();
-        }
-    }
-
     /// Removes settled entries from the pending dead letters, once they are the majority.
     pub(crate) fn prune_settled_dead_letters(&mut self) {
         let are_most_settled = self.pending_dead_letter_count() > 2 * self.index.unsettled_count();

@@ -44,8 +44,6 @@ pub(crate) struct DeadLetterSettings {
     pub(crate) routing_key: Option<Name>,
     /// `x-dead-letter-strategy=at-least-once`.
     pub(crate) at_least_once: bool,
-    /// Whether its policy is gone. It then applies only until the dead letters that waited have left.
-    pub(crate) is_removed: bool,
 }
 
 /// Which requeued messages wait before they are delivered again: `x-delayed-retry-type`.

@@ -204,12 +204,6 @@ impl RefusedMessageLists {
         self.set_retry_time(target, 0);
     }
 
-    pub(crate) fn retry_all_now(&mut self) {
-        for (_, target) in self.retry_times.clone() {
-            self.retry_target_queue_now(target);
-        }
-    }
-
     fn set_retry_time(&mut self, target: QueueId, retry_at: u64) {
         if let Some(list) = self.lists.get_mut(&target) {
             self.retry_times.remove(&(list.retry_at, target));

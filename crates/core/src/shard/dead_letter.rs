@@ -72,21 +72,26 @@ struct WaitRules {
 }
 
 impl WaitRules {
-    fn new(queue: &Queue, reason: DeadLetterReason) -> Self {
+    fn new(queue: &Queue, attempt: DeadLetterAttempt) -> Self {
         let settings = queue.settings.dead_letters.as_deref();
         let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once);
         let rejects_publishes = queue.settings.overflow == Overflow::RejectPublish;
         // An entry dropped by a length limit cannot wait in its queue.
-        let may_wait = reason != DeadLetterReason::MaxLength
-            && settings.is_some_and(|settings| !settings.is_removed);
+        let may_wait = attempt.reason != DeadLetterReason::MaxLength;
         // A queue that deletes itself would take its waiting dead letters with it.
         let is_temporary = queue.settings.expires.is_some()
             || queue.definition.auto_delete
             || queue.definition.exclusive
             || !queue.definition.durable;
+        // Without the wait, the dead letter would have left before its policy was removed.
+        let has_lost_exchange = settings.is_none()
+            && queue
+                .pending_dead_letters
+                .as_ref()
+                .is_some_and(|pending| !pending.is_missing_from_journal(attempt));
         Self {
             waits_for_block: may_wait && !is_temporary,
-            waits_for_route: may_wait && is_at_least_once,
+            waits_for_route: may_wait && (is_at_least_once || has_lost_exchange),
             waits_for_capacity: may_wait && (is_at_least_once || rejects_publishes),
         }
     }
@@ -133,7 +138,6 @@ impl Shard {
                 .pending_dead_letters
                 .take_if(|pending_letters| pending_letters.len() == 0);
             let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
-                queue.forget_removed_dead_letter_exchange(cx.now);
                 return has_progressed;
             };
             let Some(attempt) = pending_letters.next_attempt(cx.now) else {
@@ -221,7 +225,7 @@ impl Shard {
         let is_durable = queue.index.is_unacked_and_durable(sequence);
 
         let chunks = self.body_chunks_of_dead_letter(queue, sequence);
-        let rules = WaitRules::new(queue, reason);
+        let rules = WaitRules::new(queue, attempt);
         let settled = removal_fact(id, attempt);
 
         let route = self.with_router(|router, targets| {

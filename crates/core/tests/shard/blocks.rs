@@ -510,14 +510,19 @@ fn waiting_dead_letters_survive_the_removal_of_their_policy() {
         for _ in 0..50 {
             world.tick(1000);
         }
-        review(world).largest.first().unwrap().bytes >> 16
+        world.drain("dead").len()
     };
-    assert!(settle(&mut world) < 100);
+    for _ in 0..50 {
+        world.tick(1000);
+    }
     world.set("p", "source", &[ttl]);
-    assert!(settle(&mut world) >= 200);
+    let moved_count = settle(&mut world);
+    assert!(moved_count < 100);
+    world.restart_from_checkpoint();
     feed(&mut world, "source", 1);
-    settle(&mut world);
-    assert_eq!(world.drain("dead").len(), 200);
+    assert_eq!(settle(&mut world), 0);
+    world.set("p", "source", &[ttl, exchange, routing_key]);
+    assert_eq!(settle(&mut world), 200 - moved_count);
 }
 
 #[test]

@@ -1,17 +1,32 @@
-//! Finds the queues whose dead letters fill another queue, and why their messages fail.
+//! Finds the queues whose dead letters wait or fill another queue, and why their messages fail.
 
 use std::cmp::Reverse;
 
 use menzil_core::{QueueView, Targets};
 use menzil_model::{Map, QueueId};
 
-use crate::doctor::Host;
+use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::words::{format_count, format_number, quoted};
+use crate::doctor::{Host, remedies};
 
 /// The maximum number of queues whose dead-letter routes one examination follows.
 const FOLLOWED_MAX: usize = 200;
 /// The maximum number of queues that a finding names.
 const NAMED_MAX: usize = 3;
+
+pub(super) fn missing_exchange_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
+    let name = &queue.definition.name;
+    let text = format!(
+        "Queue {} keeps {} from before its dead-letter exchange was removed.",
+        quoted(name),
+        format_count(queue.waiting_dead_letters, "dead letter"),
+    );
+    let fix = format!(
+        "Restore its policy, or run {}. To discard them, name an exchange without bindings instead.",
+        remedies::dead_letter_queue_commands(host.shard, name)
+    );
+    Finding::for_queue(Kind::OnHold, name, text, fix)
+}
 
 /// Maps each queue to the queues that dead-letter into it, ordered by their number of dead letters,
 /// highest first.

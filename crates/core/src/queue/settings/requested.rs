@@ -103,7 +103,6 @@ impl RequestedSettings {
                     exchange,
                     routing_key: self.dead_letter_routing_key,
                     at_least_once: self.at_least_once.unwrap_or_default(),
-                    is_removed: false,
                 })
             }),
             deduplication: self.deduplication,

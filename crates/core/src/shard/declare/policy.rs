@@ -327,15 +327,8 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return false;
         };
-        let mut settings =
+        let settings =
             queue_settings_with_warnings(&queue.definition, policies, monitoring.warnings_mut());
-        if settings.dead_letters.is_none()
-            && let Some(pending) = &mut queue.pending_dead_letters
-            && let Some(previous) = queue.settings.dead_letters.clone()
-        {
-            settings.dead_letters.insert(previous).is_removed = true;
-            pending.retry_all_now();
-        }
         if *queue.settings == settings {
             return false;
         }

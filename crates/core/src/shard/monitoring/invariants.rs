@@ -46,13 +46,7 @@ impl Shard {
                 .values()
                 .filter(|queue| queue.role.is_visible_to_clients())
             {
-                let mut settings = effective_queue_settings(&queue.definition, &self.policies);
-                let removed = queue
-                    .settings
-                    .dead_letters
-                    .clone()
-                    .filter(|former| former.is_removed);
-                settings.dead_letters = settings.dead_letters.or(removed);
+                let settings = effective_queue_settings(&queue.definition, &self.policies);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }

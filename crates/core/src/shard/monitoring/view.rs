@@ -49,6 +49,8 @@ pub struct QueueView {
     pub is_on_hold: bool,
     /// Whether an operator has paused the queue's deliveries.
     pub is_paused: bool,
+    /// The unacknowledged entries that wait to be dead-lettered.
+    pub waiting_dead_letters: u64,
     /// The control that keeps the ready entries waiting.
     #[doc(hidden)]
     pub limited_by: Option<DeliveryControl>,
@@ -375,6 +377,7 @@ fn queue_view(shard: &Shard, queue: &Queue) -> QueueView {
         settings: Arc::clone(&queue.settings),
         is_on_hold: shard.lockout.prevents_deletion(queue),
         is_paused: queue.is_paused(),
+        waiting_dead_letters: queue.pending_dead_letter_count(),
         limited_by: queue.limiting_control(|| {
             shard
                 .clients
