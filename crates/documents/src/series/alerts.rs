@@ -10,7 +10,6 @@
 //!   reading again changes nothing.
 //! - The last change in the feed for one alert name and topic is their present state.
 
-mod cadence;
 mod clock;
 mod copy;
 mod correction;

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cadence::Cadence;
+use super::upload::MIXED_PAUSE_MS_MAX;
 use crate::series::summary::Reading;
 
 /// After a backlog, times must keep the pace of a clock for this long.
@@ -17,6 +17,8 @@ const BACKLOG_MS_MAX: i64 = 6 * 3_600_000;
 pub(super) const UPLOAD_MS: i64 = 1000;
 /// Times that go back by more than this are a backlog, or another step of the clock.
 const JITTER_MS_MAX: i64 = 60_000;
+/// A series whose latest time is this old has a clock that was never set.
+const UNSET_AGE_MS_MIN: i64 = 365 * 86_400_000;
 
 /// The bounds of the wait for readings that are too slow for a backlog.
 const SLOW_WAIT_MS_MIN: i64 = 2000;
@@ -34,7 +36,8 @@ pub(super) struct Clock {
     /// The highest time since the clock has been wrong.
     wrong_time_max: Option<i64>,
     pub(super) backlog: Option<Backlog>,
-    pub(super) cadence: Cadence,
+    /// When a current reading last showed that slow late readings were a backlog.
+    pub(super) mixed_at: i64,
 }
 
 /// The readings that have arrived after the latest one.
@@ -74,6 +77,28 @@ impl Clock {
         }
     }
 
+    /// Records a reading that is later than all others.
+    pub(super) fn record_latest(&mut self, latest: Reading, for_seconds: u64) {
+        let was_overdue = self
+            .backlog
+            .take()
+            .is_some_and(|backlog| backlog.is_overdue(for_seconds));
+        if (self.is_wrong || was_overdue) && is_current(latest) {
+            self.mixed_at = latest.id / 1000;
+        }
+        self.is_wrong = false;
+    }
+
+    /// Whether a current reading is likely to follow the late ones. `is_pending` says that they would
+    /// end a run that has yet to fire, so waiting delays no notification.
+    pub(super) fn awaits_current_reading(&self, arrival: i64, is_pending: bool) -> bool {
+        let since = match self.latest {
+            Some(latest) if is_pending && is_current(latest) => latest.id / 1000,
+            Some(_) | None => self.mixed_at,
+        };
+        arrival - since < MIXED_PAUSE_MS_MAX
+    }
+
     /// Records readings that are evaluated by arrival.
     pub(super) fn record_wrong_times(&mut self, readings: &[Reading]) {
         self.wrong_time_max = readings
@@ -87,6 +112,17 @@ impl Clock {
     pub(super) fn is_irregular(&self) -> bool {
         self.is_wrong || self.backlog.is_some()
     }
+}
+
+fn is_current(reading: Reading) -> bool {
+    (reading.id / 1000 - reading.time).abs() <= JITTER_MS_MAX
+}
+
+/// Whether a clock that was never set has started again from its default date.
+pub(super) fn has_restarted(latest: Reading, reading: Reading) -> bool {
+    latest.id / 1000 - latest.time >= UNSET_AGE_MS_MIN
+        && reading.id > latest.id
+        && reading.time < latest.time - JITTER_MS_MAX
 }
 
 impl Backlog {

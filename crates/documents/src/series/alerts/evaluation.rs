@@ -11,7 +11,6 @@ mod uploads;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use super::cadence::Cadence;
 use super::clock::Clock;
 use super::definition::Definition;
 use super::neighbours::{self, Lookup, NO_SERIES};
@@ -76,8 +75,6 @@ struct Check<'a> {
     /// The stored runs that do not end before the new readings, sorted.
     runs: Vec<Run>,
     clock: Clock,
-    /// The clock's cadence before the new readings.
-    previous_cadence: Cadence,
 }
 
 impl Evaluator {
@@ -287,7 +284,6 @@ impl Evaluator {
                     definition,
                     runs,
                     clock: Clock::default(),
-                    previous_cadence: Cadence::default(),
                 };
                 if !check.runs.is_empty() || series.exceeded.contains(number) {
                     checks.push(check);

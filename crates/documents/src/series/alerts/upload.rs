@@ -5,7 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cadence::Cadence;
 use super::definition::{Condition, Definition};
 use super::span::Span;
 use crate::series::summary::Reading;
@@ -13,9 +12,11 @@ use crate::series::summary::Reading;
 /// An upload is over after this time without a reading out of range.
 pub(super) const PAUSE_MS_MAX: i64 = 3_600_000;
 /// After this time without a current reading, a backlog among them is taken for a reset clock.
-const MIXED_PAUSE_MS_MAX: i64 = 900_000;
+pub(super) const MIXED_PAUSE_MS_MAX: i64 = 900_000;
 /// Stated times that are further apart belong to different uploads.
-const GAP_MS_MAX: i64 = 86_400_000;
+const GAP_MS_MAX: i64 = 8 * 86_400_000;
+/// A reading with a usable time that is this far from an upload is a current one among it.
+const CURRENT_GAP_MS_MIN: i64 = 86_400_000;
 /// An earlier time can be milliseconds since a boot that were read as seconds.
 const YEAR_2000: i64 = 946_684_800_000;
 /// Such times may be this far apart, which is an hour if they are milliseconds.
@@ -119,7 +120,8 @@ impl Upload {
         let time = reading.time;
         let gap = (span.first.time - time).max(time - span.last.time);
         let pause_ms = (reading.id - self.newest.id) / 1000;
-        if self.is_doubtful && !is_doubtful && gap > GAP_MS_MAX && pause_ms <= PAUSE_MS_MAX {
+        if self.is_doubtful && !is_doubtful && gap > CURRENT_GAP_MS_MIN && pause_ms <= PAUSE_MS_MAX
+        {
             return true;
         }
         let has_restarted = is_excursion
@@ -189,10 +191,6 @@ impl Upload {
                 .regular_ms
                 .max((self.regular_count - 1) * self.interval.abs());
         }
-    }
-
-    pub(super) fn record_cadence(&mut self, cadence: &Cadence) {
-        self.regular_ms = self.regular_ms.max(cadence.out_of_range_ms());
     }
 
     /// Records a reading in range. One within the span keeps it from growing in both directions.

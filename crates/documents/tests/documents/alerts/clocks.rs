@@ -474,7 +474,7 @@ fn a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported(sto
         (60, 3..17, 3),
     ];
     for (device, (minutes, warm, batch_size)) in (0..).zip(cases) {
-        let time = |number: i64| START + number * minutes * MINUTE;
+        let time = |number: i64| 1_577_836_800_000 + number * minutes * MINUTE;
         let value = |number| if warm.contains(&number) { 14 } else { 4 };
         let first: Vec<_> = (0..20)
             .map(|number| (device, time(number) + 2000, 4))
@@ -486,6 +486,7 @@ fn a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported(sto
         for batch in second.chunks(batch_size) {
             collection.append(NOW, batch);
         }
+        collection.append(NOW, &first);
         expected.push((
             format!("t/{device}"),
             time(warm.start),
@@ -494,4 +495,19 @@ fn a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported(sto
         ));
     }
     assert_eq!(collection.outlines(), expected);
+}
+
+test_on_both_sinks!(current_readings_fire_among_a_backlog_at_the_pace_of_a_clock);
+fn current_readings_fire_among_a_backlog_at_the_pace_of_a_clock(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    for elapsed in (0..10 * MINUTE).step_by(5000) {
+        if elapsed % MINUTE == 0 {
+            collection.append(NOW + elapsed, &[(1, NOW + elapsed, 12)]);
+        }
+        collection.append(NOW + elapsed, &[(1, START + elapsed, 4)]);
+    }
+    assert_eq!(
+        collection.outlines(),
+        [("t/1".to_owned(), NOW, None, Some(12.0))]
+    );
 }

@@ -1,7 +1,7 @@
 //! Evaluates the readings of a series whose clock is wrong, in the order of their arrival.
 
 use super::Check;
-use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS};
+use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS, has_restarted};
 use crate::series::alerts::run::Run;
 use crate::series::alerts::span::Span;
 use crate::series::alerts::state::AlertState;
@@ -24,12 +24,6 @@ impl Check<'_> {
         };
         let was_irregular = self.clock.is_irregular();
         self.observe(&readings, newest, stored_latest);
-        self.previous_cadence = self.clock.cadence;
-        for &reading in &readings {
-            self.clock
-                .cadence
-                .add(reading.time, self.is_out_of_range(reading));
-        }
 
         let mut runs = Vec::new();
         if self.clock.is_wrong {
@@ -72,6 +66,7 @@ impl Check<'_> {
             .max_by_key(|run| run.revision)?;
         self.clock = row.clock.filter(Clock::is_irregular).unwrap_or_default();
         self.clock.first_id = first_id;
+        self.clock.mixed_at = row.clock?.mixed_at;
         Some(row)
     }
 
@@ -107,6 +102,11 @@ impl Check<'_> {
     }
 
     fn observe(&mut self, readings: &[Reading], newest: Reading, stored_latest: Option<Reading>) {
+        let is_pending = !self.is_out_of_range(newest)
+            && self
+                .runs
+                .iter()
+                .any(|run| run.span.end.is_none() && !run.is_excursion);
         let clock = &mut self.clock;
         // The stored reading lacks repeats, uncounted documents and the times before a rebuild.
         let latest = self
@@ -120,11 +120,15 @@ impl Check<'_> {
             .unwrap_or(newest);
         clock.latest = Some(latest);
         if readings.contains(&latest) {
-            clock.is_wrong = false;
-            clock.backlog = None;
+            clock.record_latest(latest, self.definition.for_seconds);
         }
         clock.check_order(readings);
         clock.is_wrong |= newest.follows_clock_step(latest, self.series.arrival);
+        clock.is_wrong |= stored_latest.is_some_and(|stored| {
+            readings
+                .iter()
+                .any(|reading| has_restarted(stored, *reading))
+        });
         if clock.is_wrong {
             return;
         }
@@ -140,9 +144,10 @@ impl Check<'_> {
             });
             backlog.add(reading.time, arrival);
         }
-        clock.is_wrong = clock
-            .backlog
-            .is_some_and(|backlog| backlog.is_overdue(self.definition.for_seconds));
+        clock.is_wrong = !clock.awaits_current_reading(self.series.arrival, is_pending)
+            && clock
+                .backlog
+                .is_some_and(|backlog| backlog.is_overdue(self.definition.for_seconds));
     }
 
     /// Corrects the runs that join a supposed backlog, up to `last_id`, to readings from before it.

@@ -50,9 +50,7 @@ impl<'a> Check<'a> {
         readings.sort_by_key(|reading| reading.id);
         let mut finished = Vec::new();
         let mut last = row.as_ref().and_then(|row| row.upload.as_deref().copied());
-        let mut cadence = self.previous_cadence;
         for mut reading in readings {
-            cadence.add(reading.time, self.is_out_of_range(reading));
             let sorted_time = reading.capped_time();
             reading.time = *doubtful_times.get(&reading.id).unwrap_or(&reading.time);
             if !self.is_out_of_range(reading) {
@@ -63,7 +61,6 @@ impl<'a> Check<'a> {
                 }
                 if let Some(upload) = &mut last {
                     upload.interrupt(reading, is_replaced);
-                    upload.record_cadence(&cadence);
                 }
                 continue;
             }
@@ -73,8 +70,7 @@ impl<'a> Check<'a> {
             finished.extend(
                 last.take_if(|upload| !upload.try_extend(reading, is_doubtful, self.definition)),
             );
-            last.get_or_insert_with(|| Upload::new(reading, is_doubtful))
-                .record_cadence(&cadence);
+            last.get_or_insert_with(|| Upload::new(reading, is_doubtful));
         }
         let matters =
             |upload: &Upload| upload.report != Report::None || upload.is_excursion(for_seconds);
