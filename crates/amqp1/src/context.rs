@@ -133,6 +133,8 @@ pub(crate) struct Context {
     pub(crate) is_alarm_active: bool,
     /// See [`crate::Endpoint::set_credit_bytes_max`].
     pub(crate) credit_bytes_max: Option<u64>,
+    /// Whether the renewals of link credit wait.
+    pub(crate) is_credit_withheld: bool,
     /// The number of sending links that the client has ever attached. It gives each such link a
     /// unique serial number.
     pub(crate) sender_count: u64,

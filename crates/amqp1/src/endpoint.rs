@@ -51,6 +51,7 @@ impl Endpoint {
             renewals: Vec::new(),
             is_alarm_active: false,
             credit_bytes_max: None,
+            is_credit_withheld: false,
             sender_count: 0,
             assembling_bytes: 0,
             blocked_bytes: 0,
@@ -322,9 +323,26 @@ impl Endpoint {
     }
 
     /// Limits the size of the messages that a link gets credit for, if the connection also receives.
-    /// The client's dispositions wait behind those messages while its input is throttled.
+    /// Those messages can still arrive after [`Self::set_throttled`].
     pub fn set_credit_bytes_max(&mut self, bytes_max: Option<u64>) {
         self.cx.credit_bytes_max = bytes_max;
+    }
+
+    /// Throttles a connection that also receives by renewing no link credit, so that its dispositions can
+    /// still be read. Returns whether credit is withheld.
+    pub fn set_throttled(&mut self, is_throttled: bool) -> bool {
+        self.cx.is_credit_withheld = is_throttled && self.has_outgoing_link();
+        self.flush();
+        self.cx.is_credit_withheld
+    }
+
+    fn take_due_renewal(&mut self) -> Option<FlowRenewal> {
+        let cx = &mut self.cx;
+        let index = cx
+            .renewals
+            .iter()
+            .rposition(|renewal| renewal.handle.is_none() || !cx.is_credit_withheld)?;
+        Some(cx.renewals.remove(index))
     }
 
     fn has_outgoing_link(&self) -> bool {
@@ -350,7 +368,7 @@ impl Endpoint {
     /// that are half used. Call this once after each batch of frames or effects.
     pub fn flush(&mut self) {
         self.cx.output.flush();
-        while let Some(FlowRenewal { channel, handle }) = self.cx.renewals.pop() {
+        while let Some(FlowRenewal { channel, handle }) = self.take_due_renewal() {
             let bytes_max = match self.cx.credit_bytes_max {
                 Some(bytes) if self.has_outgoing_link() => Some(bytes),
                 Some(_) | None => None,

@@ -17,7 +17,10 @@ export function peerOf(name: string): string {
 
 /** The colour and the meaning of a connection's states other than `running`. */
 export const CONNECTION_STATES: Record<string, { tone: string; meaning: string }> = {
-  blocked: { tone: 'lost', meaning: 'This connection published during an alarm, and is blocked until it clears.' },
+  blocked: {
+    tone: 'lost',
+    meaning: 'An alarm, a large backlog or a quota blocks this publisher. The findings name the cause.',
+  },
   blocking: { tone: 'warn', meaning: 'An alarm is active. This connection will be blocked if it publishes.' },
   flow: { tone: 'warn', meaning: 'This connection is throttled, because the disk or its queues do not keep up.' },
 };

@@ -40,7 +40,8 @@ fn quota_finding(vhost: &Name, quota: QuotaUsage) -> Finding {
         format_size(quota.bytes_max)
     );
     let fix = format!(
-        "Consume its largest queues, or raise the limit: `menzil ctl declare vhost_limit{} \
+        "Consume its largest queues, delete unused MQTT sessions, lower the retention of its streams, \
+         or raise the limit: `menzil ctl declare vhost_limit{} \
          name=max-bytes value=N`.",
         vhost_option(vhost)
     );

@@ -274,6 +274,21 @@ fn publishes_that_pass_a_block_are_throttled_more_as_the_backlog_grows() {
 }
 
 #[test]
+fn a_burst_in_front_of_missing_acknowledgements_is_read_at_the_full_rate() {
+    let mut world = world_with(&["q"], LOW_DISK);
+    feed(&mut world, "q", 200);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "q", "worker");
+    for _ in 0..30 {
+        review(&mut world);
+    }
+    assert_eq!(charge_factor(&mut world, "q"), 1);
+    world.ack(key(1, 1), 1);
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "q"), 32);
+}
+
+#[test]
 fn only_growth_after_a_quota_was_lowered_reduces_the_rate() {
     let mut world = world_with(&["flood"], Pressure::default());
     feed(&mut world, "flood", 100);

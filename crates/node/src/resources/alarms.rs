@@ -317,6 +317,11 @@ impl FlowControl {
         self.charged_bytes.load(Ordering::Acquire) > THROTTLE_BYTES_PER_TICK
     }
 
+    /// Whether the connection has kept publishing although it is throttled.
+    pub fn is_far_beyond_rate(&self) -> bool {
+        self.charged_bytes.load(Ordering::Acquire) > 4 * CHARGED_BYTES_MAX
+    }
+
     /// Deducts `bytes` from the connection's charge. Returns true if it was throttled, and so must
     /// be woken.
     pub(crate) fn reduce_charge(&self, bytes: u64) -> bool {

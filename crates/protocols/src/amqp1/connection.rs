@@ -154,6 +154,7 @@ impl FrameHandler for Connection {
 
     fn handle_alarms(&mut self) -> bool {
         self.update_endpoint_alarm();
+        self.update_throttling();
         let is_near_protocol_limit = || false;
         match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::Limit(text)) => {
@@ -243,6 +244,16 @@ impl Connection {
                 .is_some()
         {
             self.executor_state.credit_bytes_max = bytes_max;
+        }
+    }
+
+    fn update_throttling(&mut self) {
+        let is_throttled = self.executor_state.credit_bytes_max.is_some()
+            && self.state.connection.flow.is_throttled();
+        if is_throttled != self.state.is_throttled_by_credit {
+            let is_withheld = self.with_endpoint(|endpoint| endpoint.set_throttled(is_throttled));
+            self.state.is_throttled_by_credit = is_withheld == Some(true);
+            self.state.flush();
         }
     }
 

@@ -38,6 +38,8 @@ pub(crate) struct ConnectionState<R> {
     /// The connections to flush. The list is kept between batches to reuse its memory.
     pub(crate) flush_list: FlushList,
     blocked: BlockedState,
+    /// Whether the protocol keeps a throttled client from sending, so that its input can be read.
+    pub(crate) is_throttled_by_credit: bool,
     /// The connection's share of the connection limits of its user and its virtual host.
     pub(crate) slot: Option<ConnectionSlot>,
     /// The input of the handshake, which a leader on another node would replay. It is kept only in
@@ -86,6 +88,7 @@ impl<R> ConnectionState<R> {
             reader,
             flush_list: FlushList::new(),
             blocked: BlockedState::New,
+            is_throttled_by_credit: false,
             slot: None,
             end_reason: None,
         }
@@ -253,7 +256,8 @@ impl<R> ConnectionState<R> {
         }
         self.node.alarms.blocked_reason(&connection.flow).is_none()
             && !connection.flow.awaits_retry()
-            && !connection.flow.is_throttled()
+            && (!connection.flow.is_throttled()
+                || (self.is_throttled_by_credit && !connection.flow.is_far_beyond_rate()))
             && !self.node.pause_if_journal_behind(connection)
             && !connection
                 .shard()

@@ -283,8 +283,14 @@ impl Blocks {
 
     /// Returns how much the backlog, or the virtual host, has grown since it was blocked.
     fn excess_bytes(&self, id: BacklogId) -> u64 {
-        let of_backlog = self.excess(id).map(|excess| excess.bytes);
-        let of_quota = self.quota.as_ref().map(|(quota, _)| quota.excess().bytes);
+        let of_backlog = self
+            .block_of(id)
+            .zip(self.excess(id))
+            .map(|(block, excess)| block.credit.throttling_excess(excess.bytes));
+        let of_quota = self
+            .quota
+            .as_ref()
+            .map(|(quota, _)| quota.credit.throttling_excess(quota.excess().bytes));
         of_backlog.max(of_quota).unwrap_or_default()
     }
 

@@ -24,6 +24,7 @@ const PAUSE_DOUBLINGS_MAX: u32 = 5;
 /// The most credit that a turn begins with, for workers that publish several small messages.
 const FIRST_CREDIT_BYTES_MAX: u64 = 16 << 10;
 const CREDIT_BYTES_MAX: u64 = 1 << 20;
+const BURST_BYTES_MAX: u64 = 32 << 20;
 const CONNECTIONS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -38,6 +39,8 @@ pub(super) struct StallCredit {
     shared: Option<SharedCredit>,
     failed_rounds: u32,
     idle_reviews: u32,
+    /// The reviews with unacknowledged deliveries since anything has left.
+    stalled_reviews: u32,
 }
 
 #[derive(Debug)]
@@ -90,6 +93,16 @@ impl StallCredit {
         }
     }
 
+    /// Returns the excess that reduces the rate of those who pass the block. In a stall, the missing
+    /// acknowledgements may be behind a burst on the same connection, so that is read at the full rate.
+    pub(super) fn throttling_excess(&self, excess_bytes: u64) -> u64 {
+        if self.stalled_reviews >= STALL_REVIEWS && excess_bytes < BURST_BYTES_MAX {
+            0
+        } else {
+            excess_bytes
+        }
+    }
+
     pub(super) fn is_held_by(&self, connection: ConnectionId) -> bool {
         self.has_turn(connection)
             || self
@@ -105,6 +118,10 @@ impl StallCredit {
     /// Renews the credit of a backlog that has `bytes`, and may grow by `remaining_bytes`. Returns
     /// whether a waiting publisher should try again.
     pub(super) fn review(&mut self, work: Work, bytes: u64, remaining_bytes: u64) -> bool {
+        self.stalled_reviews = match work.freed_bytes {
+            0 => work.unacknowledged_reviews.min(self.stalled_reviews + 1),
+            _ => 0,
+        };
         if work.unacknowledged_reviews >= STALL_REVIEWS {
             self.shared.get_or_insert_default();
         }
