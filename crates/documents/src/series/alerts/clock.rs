@@ -118,11 +118,16 @@ fn is_current(reading: Reading) -> bool {
     (reading.id / 1000 - reading.time).abs() <= JITTER_MS_MAX
 }
 
-/// Whether a clock that was never set has started again from its default date.
-pub(super) fn has_restarted(latest: Reading, reading: Reading) -> bool {
+/// Whether a series with this latest reading has a clock that was never set.
+pub(super) fn is_unset(latest: Reading) -> bool {
     latest.id / 1000 - latest.time >= UNSET_AGE_MS_MIN
-        && reading.id > latest.id
-        && reading.time < latest.time - JITTER_MS_MAX
+}
+
+/// Whether the times go back from `earlier` to any reading that has arrived after it.
+pub(super) fn goes_back(earlier: Reading, readings: &[Reading]) -> bool {
+    readings
+        .iter()
+        .any(|reading| reading.id > earlier.id && reading.time < earlier.time - JITTER_MS_MAX)
 }
 
 impl Backlog {
