@@ -198,7 +198,7 @@ impl Shard {
         {
             block
                 .first_stage
-                .get_or_insert(*blocks.pressure.get(block.resource));
+                .get_or_insert_with(|| *blocks.pressure.get(block.resource));
             let work = block.meter.update(measurement);
             let should_retry =
                 block
