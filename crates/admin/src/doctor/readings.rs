@@ -141,7 +141,7 @@ fn clock_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     );
     let fix = "If the devices send local time, set `timezone` in their ingest rule, with one rule for \
                each zone. Otherwise, correct their clocks. If their readings always arrive late, \
-               allow for that with `max_lateness_seconds`.";
+               or their clocks restart at a default date, set `max_lateness_seconds`.";
     Some(Finding::new(Kind::DeviceClock, name, text, fix.to_owned()))
 }
 

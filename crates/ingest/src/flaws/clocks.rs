@@ -19,6 +19,9 @@ const MINUTE_MS: u64 = 60_000;
 /// A clock is off if it differs from the broker's by more than this.
 pub(crate) const TOLERANCE_MS: u64 = 5 * MINUTE_MS;
 
+/// A clock that is this far behind has probably never been set, even if its readings arrive together.
+const UNSET_AGE_MS_MIN: u64 = 30 * 24 * 60 * MINUTE_MS;
+
 /// For how long times are compared with their arrivals.
 const COMPARISON_MS_MIN: u64 = 10_000;
 
@@ -92,6 +95,8 @@ impl Clocks {
                     .text_at(time_field)
                     .is_some_and(|text| is_local_time(&text))
         };
+        new.is_off |= rule.clock.lateness_seconds_max.is_none()
+            && new.offset_ms.unsigned_abs() >= UNSET_AGE_MS_MIN;
         let topic = reader.topic();
         if let Some(seen) = self.devices.get_mut(&*topic) {
             let elapsed_ms = new.since_ms.saturating_sub(seen.since_ms);
@@ -156,6 +161,7 @@ mod tests {
         assert!(is_off(None, &[(0, 1000), (60, 1001), (200, 1090)]));
         assert!(is_off(None, &[(0, 1015), (0, 1000), (20, 1015)]));
         assert!(is_off(None, &[(0, 1000), (60, 1061)]));
+        assert!(is_off(None, &[(0, 90 * 86_400)]));
         assert!(!is_off(Some(2000), &[(0, 1000), (60, 1001)]));
         assert!(!is_off(None, &[(0, 1000), (60, 1001), (120, 0)]));
         assert!(!is_off(

@@ -17,8 +17,6 @@ const BACKLOG_MS_MAX: i64 = 6 * 3_600_000;
 pub(super) const UPLOAD_MS: i64 = 1000;
 /// Times that go back by more than this are a backlog, or another step of the clock.
 const JITTER_MS_MAX: i64 = 60_000;
-/// A series whose latest time is this old has a clock that was never set.
-const UNSET_AGE_MS_MIN: i64 = 365 * 86_400_000;
 
 /// The bounds of the wait for readings that are too slow for a backlog.
 const SLOW_WAIT_MS_MIN: i64 = 2000;
@@ -83,7 +81,7 @@ impl Clock {
             .backlog
             .take()
             .is_some_and(|backlog| backlog.is_overdue(for_seconds));
-        if (self.is_wrong || was_overdue) && is_current(latest) {
+        if self.is_wrong || was_overdue {
             self.mixed_at = latest.id / 1000;
         }
         self.is_wrong = false;
@@ -93,7 +91,7 @@ impl Clock {
     /// end a run that has yet to fire, so waiting delays no notification.
     pub(super) fn awaits_current_reading(&self, arrival: i64, is_pending: bool) -> bool {
         let since = match self.latest {
-            Some(latest) if is_pending && is_current(latest) => latest.id / 1000,
+            Some(latest) if is_pending => latest.id / 1000,
             Some(_) | None => self.mixed_at,
         };
         arrival - since < MIXED_PAUSE_MS_MAX
@@ -112,22 +110,6 @@ impl Clock {
     pub(super) fn is_irregular(&self) -> bool {
         self.is_wrong || self.backlog.is_some()
     }
-}
-
-fn is_current(reading: Reading) -> bool {
-    (reading.id / 1000 - reading.time).abs() <= JITTER_MS_MAX
-}
-
-/// Whether a series with this latest reading has a clock that was never set.
-pub(super) fn is_unset(latest: Reading) -> bool {
-    latest.id / 1000 - latest.time >= UNSET_AGE_MS_MIN
-}
-
-/// Whether the times go back from `earlier` to any reading that has arrived after it.
-pub(super) fn goes_back(earlier: Reading, readings: &[Reading]) -> bool {
-    readings
-        .iter()
-        .any(|reading| reading.id > earlier.id && reading.time < earlier.time - JITTER_MS_MAX)
 }
 
 impl Backlog {

@@ -27,6 +27,9 @@ const UPTIME_GAP_MS_MIN: i64 = 950_000;
 const REGULAR_COUNT_MIN: i64 = 10;
 /// Readings that are further apart are more likely separate events, such as defrosting.
 const REGULAR_INTERVAL_MS_MAX: i64 = 1_800_000;
+/// Times this old probably come from a clock that restarts at a default date, so fewer readings count.
+const UNSET_AGE_MS_MIN: i64 = 30 * 86_400_000;
+const UNSET_REGULAR_COUNT_MIN: i64 = 4;
 /// Readings that are still arriving fire by their series' own run within this time.
 const GRACE_MS: i64 = 60_000;
 
@@ -185,8 +188,13 @@ impl Upload {
             self.regular_count = 1;
         }
         self.regular_count += 1;
-        if self.regular_count >= REGULAR_COUNT_MIN && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
-        {
+        let is_regular = if self.newest.id / 1000 - self.newest.time >= UNSET_AGE_MS_MIN {
+            self.regular_count >= UNSET_REGULAR_COUNT_MIN
+        } else {
+            self.regular_count >= REGULAR_COUNT_MIN
+                && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
+        };
+        if is_regular {
             self.regular_ms = self
                 .regular_ms
                 .max((self.regular_count - 1) * self.interval.abs());
@@ -207,7 +215,12 @@ impl Upload {
         if reading.time <= span.last.time {
             self.before = self.before.max(Some(reading.time));
         }
-        if reading.time >= span.first.time && span.end.is_none_or(|end| reading.time < end.time) {
+        // A later trip with the same times does not change the end that has been reported.
+        let keeps_end = matches!(self.report, Report::Run(_)) && span.end.is_some();
+        if !keeps_end
+            && reading.time >= span.first.time
+            && span.end.is_none_or(|end| reading.time < end.time)
+        {
             span.end = Some(reading);
         }
     }

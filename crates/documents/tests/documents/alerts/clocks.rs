@@ -468,8 +468,8 @@ fn a_short_or_sparse_excursion_in_a_second_log_of_the_same_times_is_reported(sto
     let mut collection = Collection::new(store, Condition::Above(8.0), 300);
     let mut expected = Vec::new();
     let cases = [
-        (15, 0..2, 1),
-        (15, 15..17, 1),
+        (15, 0..4, 1),
+        (15, 13..17, 1),
         (15, 5..14, 20),
         (60, 3..17, 3),
     ];
@@ -502,12 +502,12 @@ fn current_readings_fire_among_a_backlog_at_the_pace_of_a_clock(store: &Store) {
     let mut collection = Collection::new(store, Condition::Above(8.0), 300);
     for elapsed in (0..10 * MINUTE).step_by(5000) {
         if elapsed % MINUTE == 0 {
-            collection.append(NOW + elapsed, &[(1, NOW + elapsed, 12)]);
+            collection.append(NOW + elapsed, &[(1, NOW - 90_000 + elapsed, 12)]);
         }
         collection.append(NOW + elapsed, &[(1, START + elapsed, 4)]);
     }
     assert_eq!(
         collection.outlines(),
-        [("t/1".to_owned(), NOW, None, Some(12.0))]
+        [("t/1".to_owned(), NOW - 90_000, None, Some(12.0))]
     );
 }

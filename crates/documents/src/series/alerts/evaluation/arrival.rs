@@ -1,7 +1,7 @@
 //! Evaluates the readings of a series whose clock is wrong, in the order of their arrival.
 
 use super::Check;
-use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS, goes_back, is_unset};
+use crate::series::alerts::clock::{Backlog, Clock, UPLOAD_MS};
 use crate::series::alerts::run::Run;
 use crate::series::alerts::span::Span;
 use crate::series::alerts::state::AlertState;
@@ -124,11 +124,6 @@ impl Check<'_> {
         }
         clock.check_order(readings);
         clock.is_wrong |= newest.follows_clock_step(latest, self.series.arrival);
-        if is_unset(latest) {
-            // Such a clock starts again from its default date. `latest` may be from after that.
-            let mut earlier = self.runs.iter().map(|run| run.span.last).chain([latest]);
-            clock.is_wrong |= earlier.any(|earlier| goes_back(earlier, readings));
-        }
         if clock.is_wrong {
             return;
         }

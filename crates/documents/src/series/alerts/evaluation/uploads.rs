@@ -6,7 +6,6 @@ use std::collections::HashMap;
 
 use super::{Candidate, Check};
 use crate::Error;
-use crate::series::alerts::clock::is_unset;
 use crate::series::alerts::definition::Definition;
 use crate::series::alerts::run::Run;
 use crate::series::alerts::span::Span;
@@ -66,7 +65,6 @@ impl<'a> Check<'a> {
                 continue;
             }
             let is_doubtful = self.clock.is_wrong
-                || self.clock.latest.is_some_and(is_unset)
                 || reading.time != sorted_time
                 || doubtful_times.contains_key(&reading.id);
             finished.extend(
