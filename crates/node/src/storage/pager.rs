@@ -11,6 +11,7 @@
 mod file;
 mod layout;
 mod reader;
+mod recent;
 mod record;
 pub(crate) mod scratch;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use parking_lot::{Condvar, Mutex};
 use file::{Address, PagingFile, pending_cost};
 use layout::RecordNumber;
 pub(crate) use reader::{ReadRecord, shared_bytes};
+use recent::RecentMessages;
 
 /// Memory of unwritten messages at which publishers wait for the writer.
 const PENDING_BYTES_MAX: u64 = 4 << 20;
@@ -71,8 +73,7 @@ struct State {
     files_to_close: Vec<PagingFile>,
     /// Whether some files have free blocks to return to the file system.
     has_holes: bool,
-    /// The message that was stored last: a fan-out stores it again for each queue.
-    last_stored: Option<StoredMessage>,
+    recent: RecentMessages,
     /// Large messages that were stored recently.
     recent_large: VecDeque<StoredMessage>,
     is_stopping: bool,
@@ -213,10 +214,10 @@ impl State {
     ) -> Option<Origin> {
         let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_MIN);
         let is_same = |stored: &StoredMessage| stored.message.as_ptr() == Arc::as_ptr(message);
-        let stored = match &self.last_stored {
-            Some(last_stored) if is_same(last_stored) => last_stored,
-            _ if is_large => self.recent_large.iter().rfind(|stored| is_same(stored))?,
-            _ => return None,
+        let stored = match self.recent.get_mut(message) {
+            Some(stored) => &*stored,
+            None if is_large => self.recent_large.iter().rfind(|stored| is_same(stored))?,
+            None => return None,
         };
         let address = Address::from_origin(stored.origin);
         let may_share = !is_small(address.bytes)
@@ -261,13 +262,11 @@ impl State {
         let (address, record) = file.append(number, queue, message, bytes);
         let origin = address.to_origin();
         self.used_bytes += file.used_bytes() - before;
-        if let Some(last) = &mut self.last_stored
-            && is_small(bytes)
-            && last.message.as_ptr() == Arc::as_ptr(message)
-        {
-            last.copy = Some(origin);
-        } else {
-            self.last_stored = Some(StoredMessage::new(message, record, origin));
+        match self.recent.get_mut(message) {
+            Some(stored) if is_small(bytes) => stored.copy = Some(origin),
+            Some(_) | None => self
+                .recent
+                .insert(StoredMessage::new(message, record, origin)),
         }
         if bytes >= SHARED_BYTES_MIN {
             if self.recent_large.len() >= RECENT_LARGE_MAX {

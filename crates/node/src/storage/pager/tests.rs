@@ -193,3 +193,21 @@ fn interleaved_stores_writes_and_releases_damage_no_message() {
         }
     }
 }
+
+#[test]
+fn a_broadcast_that_is_paged_queue_by_queue_is_stored_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let pager = Pager::new(folder.path().to_owned(), u64::MAX / 2);
+    let shard = pager.for_shard().unwrap();
+    let messages: Vec<_> = (0..100).map(|number| message(number, 2000)).collect();
+    let store = |queue| -> Vec<_> {
+        messages
+            .iter()
+            .map(|one| shard.store_for_queue(QueueId(queue), one).unwrap())
+            .collect()
+    };
+    let first = store(1);
+    for queue in 2..20 {
+        assert_eq!(store(queue), first);
+    }
+}
