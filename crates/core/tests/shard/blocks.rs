@@ -510,6 +510,8 @@ fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
     assert!(!may_publish(&mut world, ConnectionId(9), "tasks"));
     feed(&mut world, "results", 4);
     assert!(!is_spared(&mut world));
+    world.set("p", "results", &[("max-length", Value::I64(3))]);
+    assert!(is_spared(&mut world), "a full queue takes no more space");
 }
 
 #[test]

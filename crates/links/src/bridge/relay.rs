@@ -554,12 +554,14 @@ impl<'a, 'b> Relay<'a, 'b> {
             expiry: publish.properties.number(PropertyId::MessageExpiryInterval),
             payload: Body::Whole(payload),
         };
-        if let Some(reason) = self.session.find_block(&message) {
+        if let Some(block) = self.session.find_block(&message) {
             // With a full buffer, the acknowledgements of outgoing messages cannot be read. They may
             // be needed to end the block, so the bridge is then only throttled.
-            let must_read = !self.waiting_in.has_capacity() && self.outgoing.in_flight() > 0;
+            let must_read = !self.waiting_in.has_capacity()
+                && self.outgoing.in_flight() > 0
+                && block.has_exemptions();
             if !must_read || self.blocked_throttle.throttled_until().is_some() {
-                return Err(reason);
+                return Err(block.reason);
             }
             self.blocked_throttle
                 .record_sent(topic.len() + payload.len());

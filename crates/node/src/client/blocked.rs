@@ -1,9 +1,16 @@
 //! Keeps an in-process client from adding to a blocked backlog (ADR 0022).
 
+use std::time::{Duration, Instant};
+
 use menzil_core::{BlockReason, Publish, Request};
 use menzil_model::{Name, QueueId};
 
-use super::{Client, ClientError};
+use super::{Client, ClientError, RETRY_AFTER};
+use crate::resources::monitor::watermarks::disk_headroom;
+
+/// How long a move waits for the journal to free the records of the messages that it has moved.
+const RECLAMATION_TIME_MAX: Duration = Duration::from_secs(5);
+const MOVE_LACKS_SPACE: &str = "low on disk: moving more messages would raise the alarm; add disk space, or consume the destination";
 
 /// Where a client's messages come from.
 #[derive(Clone, PartialEq, Eq)]
@@ -51,6 +58,37 @@ impl Client {
                 .shard
                 .inspect(|shard| shard.find_queue_block(queue))
                 .is_some_and(|block| !block.is_quota)
+    }
+
+    /// Fails if a move would soon raise the disk alarm. It needs new space if other queues keep the same
+    /// messages, or messages that are stored beside them.
+    pub(super) async fn wait_for_space(
+        &self,
+        source: QueueId,
+        destination: QueueId,
+    ) -> Result<(), BlockReason> {
+        let deadline = Instant::now() + RECLAMATION_TIME_MAX;
+        while self.lacks_space_for_move([source, destination]) {
+            if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
+                return Err(MOVE_LACKS_SPACE.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// A short source fits in any case, and a destination that stays short frees the space.
+    fn lacks_space_for_move(&self, queues: [QueueId; 2]) -> bool {
+        let Some(headroom) = disk_headroom(&self.node, &self.shard) else {
+            return false;
+        };
+        let is_large = |id| {
+            self.shard
+                .inspect(|shard| shard.view_queue_by_id(id))
+                .is_some_and(|queue| queue.ready_bytes > headroom.reserved_bytes / 8)
+        };
+        headroom.bytes < headroom.reserved_bytes
+            && !self.node.alarms.has_disk_alarm()
+            && queues.into_iter().all(is_large)
     }
 
     fn first_blocked(

@@ -308,6 +308,17 @@ impl Client {
             report.interruption = Some(reason);
             return;
         }
+        if self.shard.needs_backlog_review()
+            && let Some(queue) = self
+                .shard
+                .inspect(|shard| shard.topology().queue(origin.as_bytes()))
+            && let Err(reason) = self
+                .wait_for_space(task.selection.cursor.queue, queue)
+                .await
+        {
+            report.interruption = Some(reason);
+            return;
+        }
 
         let entry = ReplayedEntry {
             queue: task.selection.cursor.queue,

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use menzil_core::{
-    BlockReason, Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish,
+    Command, PublishBlock, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish,
     TopicRights, Verdict,
 };
 use menzil_model::{ConnectionId, Name};
@@ -144,8 +144,8 @@ impl Session {
         {
             return Err(ClientError::Unavailable(reason));
         }
-        if let Some(reason) = self.find_block(publish) {
-            return Err(ClientError::Blocked(reason));
+        if let Some(block) = self.find_block(publish) {
+            return Err(ClientError::Blocked(block.reason));
         }
         self.publish(publish);
         let mut result = None;
@@ -175,13 +175,12 @@ impl Session {
     }
 
     /// Returns the reason if the publish would reach a blocked backlog.
-    pub fn find_block(&self, publish: &TopicPublish<'_>) -> Option<BlockReason> {
+    pub fn find_block(&self, publish: &TopicPublish<'_>) -> Option<PublishBlock> {
         if !self.shard.has_blocks() {
             return None;
         }
         let mut batch = self.shard.batch(&self.node);
-        let block = batch.find_publish_block(self.connection, publish.into())?;
-        Some(block.reason)
+        batch.find_publish_block(self.connection, publish.into())
     }
 
     /// Publishes a message. One that has the topic of an alert or a presence event is renamed.

@@ -257,6 +257,11 @@ impl Client {
             return Ok(true);
         }
         self.check_destination_unblocked(transfer)?;
+        if let Action::Move(destination) = &transfer.action {
+            self.wait_for_space(transfer.selection.cursor.queue, destination.target.queue)
+                .await
+                .map_err(|reason| TransferStop::Failed(ClientError::Blocked(reason)))?;
+        }
         let blocked = |reason| TransferStop::Failed(ClientError::Unavailable(reason));
         while self.publish_credit(IgnoredAlarm::None).map_err(blocked)? == 0 {
             if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {

@@ -256,6 +256,20 @@ def test_an_import_or_a_copy_is_stopped_before_the_alarm(node, route, body):
     assert b"queue 'q' is using up the space" in next(answer for answer in answers if b"low on disk" in answer)
 
 
+def test_a_move_of_shared_messages_is_stopped_before_the_alarm(node):
+    publisher = node.amqp("a", "b", "parked", confirms=True)
+    for queue in "ab":
+        publisher.call(1, "queue.bind", queue=queue, exchange="amq.fanout")
+    leave_headroom(node, 256, 200)
+    for _ in range(300):
+        settled_publish(publisher, 1, "amq.fanout", "", BODY, PERSISTENT)
+    leave_headroom(node, 256, 24)
+    flood(publisher, "amq.fanout", "")
+    answers = (node.api().request("POST", "queues/%2F/a/move", {"to": "parked", "count": 4}).body for _ in range(75))
+    assert b"would raise the alarm" in next(answer for answer in answers if b"low on disk" in answer)
+    assert node.api().get("watermarks")["alarms"] == []
+
+
 def test_a_shovel_returns_dead_letters_to_the_queue_that_is_blocked_for_them(node):
     publisher = node.amqp("dead", confirms=True)
     arguments = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}

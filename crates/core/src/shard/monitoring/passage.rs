@@ -24,6 +24,11 @@ pub struct PublishBlock {
 }
 
 impl PublishBlock {
+    /// Whether the backlog may still grow for connections that must acknowledge.
+    pub fn has_exemptions(&self) -> bool {
+        self.exemption < Exemption::Nobody
+    }
+
     /// Whether consuming from this queue helps to end the block.
     pub(crate) fn is_caused_by(&self, queue: QueueId) -> bool {
         self.is_quota || self.cause == Some(BacklogId::Queue(queue))

@@ -92,8 +92,8 @@ impl Shard {
         self.monitoring.has_blocks()
     }
 
-    /// Whether a queue is short, and workers may have to publish to it before they can free the quota.
-    /// That applies to temporary queues, such as Celery's control queues, and to consumed results.
+    /// Whether a queue takes little further space, and workers or links may have to publish to it before they
+    /// can free the quota. Examples are Celery's temporary control queues, and consumed results.
     pub(crate) fn is_spared_by_quota(&self, id: QueueId) -> bool {
         let queues = &self.queues.by_id;
         let Some((quota, _)) = &self.monitoring.blocks.quota else {
@@ -101,16 +101,21 @@ impl Shard {
         };
         let measurement = Measurement::of(queues, id);
         let bytes = measurement.message_bytes;
-        let is_temporary = queues.dormant(id).is_none()
-            && queues.get(&id).is_some_and(|queue| {
-                matches!(queue.role, QueueRole::Classic)
-                    && (queue.definition.exclusive || queue.definition.auto_delete)
-            });
+        let queue = match queues.dormant(id) {
+            Some(_) => None,
+            None => queues.get(&id),
+        };
+        let is_temporary = queue.is_some_and(|queue| {
+            matches!(queue.role, QueueRole::Classic)
+                && (queue.definition.exclusive || queue.definition.auto_delete)
+        });
+        let work_bytes = quota.work.largest_bytes();
+        let is_drained = measurement.has_consumer && !id.is_backlog();
         let may_take_results =
-            measurement.has_consumer && !id.is_backlog() && bytes < quota.work.largest_bytes() / 16;
-        (is_temporary || may_take_results)
-            && bytes < SPARED_QUEUE_BYTES_MAX
-            && quota.excess().bytes < EXCESS_BYTES_MAX
+            (is_drained || queue.is_some_and(Queue::has_length_limit)) && bytes < work_bytes / 16;
+        let is_short = (is_temporary || may_take_results) && bytes < SPARED_QUEUE_BYTES_MAX;
+        let cannot_grow = measurement.is_at_limit && bytes < work_bytes / 2;
+        (is_short || cannot_grow) && quota.excess().bytes < EXCESS_BYTES_MAX
     }
 
     /// Returns a number that increases whenever a waiting publish may be able to continue.
