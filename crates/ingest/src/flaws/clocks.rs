@@ -41,6 +41,8 @@ struct Observation {
     time_max: i64,
     updated_at: Instant,
     is_off: bool,
+    /// Whether the last time is very old. A long log from a correct clock ends with a recent one.
+    is_unset: bool,
 }
 
 impl Clocks {
@@ -49,7 +51,9 @@ impl Clocks {
         let mut offsets: Vec<_> = self
             .devices
             .iter()
-            .filter(|(_, seen)| seen.is_off && seen.updated_at.elapsed() < RECENT_PERIOD)
+            .filter(|(_, seen)| {
+                (seen.is_off || seen.is_unset) && seen.updated_at.elapsed() < RECENT_PERIOD
+            })
             .map(|(topic, seen)| (topic.as_str(), seen.offset_ms))
             .collect();
         offsets.sort_unstable();
@@ -76,6 +80,7 @@ impl Clocks {
                     time_max: time,
                     updated_at: now,
                     is_off: offset_ms > 0,
+                    is_unset: false,
                 };
                 self.add(&rules.reader(row), seen);
             } else if !self.devices.is_empty() {
@@ -95,7 +100,7 @@ impl Clocks {
                     .text_at(time_field)
                     .is_some_and(|text| is_local_time(&text))
         };
-        new.is_off |= rule.clock.lateness_seconds_max.is_none()
+        new.is_unset = rule.clock.lateness_seconds_max.is_none()
             && new.offset_ms.unsigned_abs() >= UNSET_AGE_MS_MIN;
         let topic = reader.topic();
         if let Some(seen) = self.devices.get_mut(&*topic) {
@@ -162,6 +167,7 @@ mod tests {
         assert!(is_off(None, &[(0, 1015), (0, 1000), (20, 1015)]));
         assert!(is_off(None, &[(0, 1000), (60, 1061)]));
         assert!(is_off(None, &[(0, 90 * 86_400)]));
+        assert!(!is_off(None, &[(0, 39 * 86_400), (0, 86_400)]));
         assert!(!is_off(Some(2000), &[(0, 1000), (60, 1001)]));
         assert!(!is_off(None, &[(0, 1000), (60, 1001), (120, 0)]));
         assert!(!is_off(

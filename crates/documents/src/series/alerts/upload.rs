@@ -30,6 +30,7 @@ const REGULAR_INTERVAL_MS_MAX: i64 = 1_800_000;
 /// Times this old probably come from a clock that restarts at a default date, so fewer readings count.
 const UNSET_AGE_MS_MIN: i64 = 30 * 86_400_000;
 const UNSET_REGULAR_COUNT_MIN: i64 = 4;
+const UNSET_INTERVAL_MS_MAX: i64 = 2 * 3_600_000;
 /// Readings that are still arriving fire by their series' own run within this time.
 const GRACE_MS: i64 = 60_000;
 
@@ -190,6 +191,7 @@ impl Upload {
         self.regular_count += 1;
         let is_regular = if self.newest.id / 1000 - self.newest.time >= UNSET_AGE_MS_MIN {
             self.regular_count >= UNSET_REGULAR_COUNT_MIN
+                && self.interval.abs() <= UNSET_INTERVAL_MS_MAX
         } else {
             self.regular_count >= REGULAR_COUNT_MIN
                 && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
