@@ -512,6 +512,10 @@ fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
     assert!(!is_spared(&mut world));
     world.set("p", "results", &[("max-length", Value::I64(3))]);
     assert!(is_spared(&mut world), "a full queue takes no more space");
+    let exchange = ("dead-letter-exchange", Value::LongString(b"amq.fanout"));
+    world.set("p", "results", &[("max-length", Value::I64(4)), exchange]);
+    feed(&mut world, "results", 1);
+    assert!(!is_spared(&mut world), "its dead letters do");
 }
 
 #[test]

@@ -84,7 +84,9 @@ impl Client {
         let is_large = |id| {
             self.shard
                 .inspect(|shard| shard.view_queue_by_id(id))
-                .is_some_and(|queue| queue.ready_bytes > headroom.reserved_bytes / 8)
+                .is_some_and(|queue| {
+                    queue.ready_bytes + queue.unsettled_bytes > headroom.reserved_bytes / 8
+                })
         };
         headroom.bytes < headroom.reserved_bytes
             && !self.node.alarms.has_disk_alarm()

@@ -110,11 +110,13 @@ impl Shard {
                 && (queue.definition.exclusive || queue.definition.auto_delete)
         });
         let work_bytes = quota.work.largest_bytes();
+        // What a length limit dead-letters stays in the virtual host.
+        let forwards = queue.is_some_and(Queue::has_dead_letter_exchange);
+        let is_capped = !forwards && queue.is_some_and(Queue::has_length_limit);
         let is_drained = measurement.has_consumer && !id.is_backlog();
-        let may_take_results =
-            (is_drained || queue.is_some_and(Queue::has_length_limit)) && bytes < work_bytes / 16;
+        let may_take_results = (is_drained || is_capped) && bytes < work_bytes / 16;
         let is_short = (is_temporary || may_take_results) && bytes < SPARED_QUEUE_BYTES_MAX;
-        let cannot_grow = measurement.is_at_limit && bytes < work_bytes / 2;
+        let cannot_grow = !forwards && measurement.is_at_limit && bytes < work_bytes / 2;
         (is_short || cannot_grow) && quota.excess().bytes < EXCESS_BYTES_MAX
     }
 
