@@ -12,10 +12,18 @@ use toml::{Table, Value};
 
 use crate::listeners::Services;
 
+/// The settings that the last reload has applied, by listener. It is empty before the first reload.
+pub(crate) type AppliedSettings = BTreeMap<String, Settings>;
+
 /// Reloads the settings and logs the outcome. This reads files, so it must not run on a
 /// connection's task.
-pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
-    match try_reload(node, services, sources) {
+pub(crate) fn reload(
+    node: &Node,
+    services: &Services,
+    sources: &Sources,
+    applied: &mut AppliedSettings,
+) {
+    match try_reload(node, services, sources, applied) {
         Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
         Err(reason) => log::error(
             "configuration not reloaded; keeping the previous settings",
@@ -24,12 +32,17 @@ pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
     }
 }
 
-fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
+fn try_reload(
+    node: &Node,
+    services: &Services,
+    sources: &Sources,
+    applied: &mut AppliedSettings,
+) -> Result<(), String> {
     let mut settings = config::load(sources).map_err(|error| error.to_string())?;
     if trial::is_active() {
         crate::trial::restrict(&mut settings);
     }
-    let listeners = settings_by_running_listener(&node.settings, &settings)?;
+    let listeners = settings_by_running_listener(&node.settings, &settings, applied)?;
     // An MQTT listener can have its own users and topic rules, which are stored under a name called
     // its scope. Running listeners keep their scopes, so after a change they would get the wrong
     // users and rules, or none.
@@ -49,6 +62,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     for (name, service) in services {
         service.reload(listeners.get(name).unwrap_or(&settings), rules.clone());
     }
+    *applied = listeners;
 
     node.topic_rules.lock().clone_from(&rules);
     for connection in node.connections.lock().values() {
@@ -68,7 +82,8 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
 fn settings_by_running_listener(
     running: &Settings,
     reloaded: &Settings,
-) -> Result<BTreeMap<String, Settings>, String> {
+    applied: &AppliedSettings,
+) -> Result<AppliedSettings, String> {
     let listeners = reloaded.listeners()?;
     let mut by_name = BTreeMap::new();
     for old in running.listeners()? {
@@ -76,7 +91,7 @@ fn settings_by_running_listener(
             .iter()
             .filter(|new| new.address == old.address && new.protocol == old.protocol)
             .min_by_key(|new| new.name != old.name);
-        let settings = match same {
+        let mut settings = match same {
             // Certificates and client CAs are stored by name.
             Some(new)
                 if new.name != old.name && old.is_tls && old.address.host_and_port().is_some() =>
@@ -87,29 +102,41 @@ fn settings_by_running_listener(
                 ));
             }
             Some(new) => new.settings.clone(),
-            None => settings_of_moved(&old, &listeners, reloaded),
+            None => listeners
+                .iter()
+                .find(|new| new.name == old.name)
+                .map_or(reloaded, |new| &new.settings)
+                .clone(),
         };
+        if same.is_none_or(|new| has_other_restrictions(&old, new)) {
+            limit_anonymous_access(
+                &mut settings,
+                applied.get(&old.name).unwrap_or(&old.settings),
+            );
+        }
         by_name.insert(old.name, settings);
     }
     Ok(by_name)
 }
 
-/// A listener that was moved or removed keeps its address until a restart. It must not get the anonymous
-/// access that is meant for another address.
-fn settings_of_moved(old: &Listener, listeners: &[Listener], reloaded: &Settings) -> Settings {
-    let mut settings = listeners
-        .iter()
-        .find(|new| new.name == old.name)
-        .map_or(reloaded, |new| &new.settings)
-        .clone();
-    settings.mqtt_anonymous = match (old.settings.mqtt_anonymous, settings.mqtt_anonymous) {
+/// Whether the limits on anonymous clients have changed in a way that needs a restart.
+fn has_other_restrictions(old: &Listener, new: &Listener) -> bool {
+    old.is_tls != new.is_tls
+        || old.settings.mqtt_anonymous_user != new.settings.mqtt_anonymous_user
+        || old.settings.mqtt_virtual_host != new.settings.mqtt_virtual_host
+        || old.settings.mqtt_exchange != new.settings.mqtt_exchange
+        || old.settings.mqtt_certificate_login != new.settings.mqtt_certificate_login
+}
+
+/// Keeps a listener from gaining anonymous access that is meant for another address or other limits.
+fn limit_anonymous_access(settings: &mut Settings, current: &Settings) {
+    settings.mqtt_anonymous = match (current.mqtt_anonymous, settings.mqtt_anonymous) {
         (Anonymous::Never, _) | (_, Anonymous::Never) => Anonymous::Never,
         (Anonymous::Always, Anonymous::Always) => Anonymous::Always,
         (Anonymous::Loopback, _) | (_, Anonymous::Loopback) => Anonymous::Loopback,
     };
-    settings.mqtt_unverified_users &= old.settings.mqtt_unverified_users;
-    settings.mqtt_unknown_as_anonymous &= old.settings.mqtt_unknown_as_anonymous;
-    settings
+    settings.mqtt_unverified_users &= current.mqtt_unverified_users;
+    settings.mqtt_unknown_as_anonymous &= current.mqtt_unknown_as_anonymous;
 }
 
 fn warn_about_restart_settings(running: &Settings, reloaded: &Settings) {

@@ -355,8 +355,9 @@ async fn serve_clients(
     ready(&listening);
     systemd::notify("READY=1");
 
+    let mut applied = crate::reload::AppliedSettings::new();
     let signal = tokio::select! {
-        signal = signals.handle_until_stop(|| reload(node, &services, sources)) => signal,
+        signal = signals.handle_until_stop(|| reload(node, &services, sources, &mut applied)) => signal,
         // The stop was requested with `menzil ctl`.
         () = node.stop_requested.notified() => "ctl",
     };

@@ -63,7 +63,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT and returns its name. Each SIGHUP meanwhile calls `on_hangup`.
-    pub(crate) async fn handle_until_stop(&mut self, on_hangup: impl Fn()) -> &'static str {
+    pub(crate) async fn handle_until_stop(&mut self, mut on_hangup: impl FnMut()) -> &'static str {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return "SIGTERM",

@@ -9,7 +9,7 @@ import pytest
 
 from mqtt_node import node  # noqa: F401
 from support.neighbours import HOST
-from support.real_mosquitto import connect, is_admitted, password_file, reserved_ports
+from support.real_mosquitto import connect, is_admitted, password_file, reserved_ports, resume
 
 NOT_AUTHORIZED = 0x87
 
@@ -63,6 +63,35 @@ def test_a_removed_listener_does_not_get_the_access_of_its_replacement(node, por
     server = node(settings(listener(ports[0], False)))
     server.reload(listener(ports[1], True))
     assert not is_admitted(ports[0])
+
+
+def test_a_closed_listener_stays_closed_when_it_is_removed(node, ports):
+    server = node(settings(listener(ports[0], True)))
+    server.reload(settings(listener(ports[0], False)))
+    server.reload(listener(ports[1], True))
+    assert not is_admitted(ports[0])
+
+
+def test_a_reload_does_not_admit_anonymous_clients_without_their_new_user(node):
+    server = node('mqtt_anonymous = "never"')
+    assert "needs a restart" in server.reload('mqtt_anonymous = "always"\nmqtt_anonymous_user = "limited"')
+    assert not is_admitted(server.mqtt_port)
+
+
+def test_a_session_continues_when_its_name_gets_a_password(node, ports, tmp_path):
+    server = node(listener(ports[0], True))
+    port = server.mqtt_port
+    for client_id in "own", "other":
+        device = resume(port, client_id, "ada")
+        device.subscribe(("t", 1))
+        device.disconnect()
+    connect(port).publish("t", b"kept", 1)
+    users = password_file(tmp_path / "users", ada="pw", eve="pw")
+    server.reload(f"{listener(ports[0], False)}password_file {users}")
+    assert resume(port, "own", "ada", present=True).payloads(1) == [b"kept"]
+    resume(port, "other", "eve", present=False)
+    server.reload(listener(ports[0], True))
+    resume(port, "own", "ada", present=False)
 
 
 def issue(folder, name, issuer=None, *extensions):

@@ -148,6 +148,12 @@ impl SessionOwner {
 
     /// Whether a client that logged in as `other` may resume a session of this owner.
     pub fn admits(&self, other: &Self) -> bool {
+        // A client keeps its session when its name gets a password.
+        if let (Self::Unverified { given, .. }, Self::User(name) | Self::Unmarked(name)) =
+            (self, other)
+        {
+            return given == name;
+        }
         // Version 0.1.0 did not record whether an owner was anonymous, so an unmarked owner matches
         // both kinds of client with that name.
         let is_unmarked = matches!(self, Self::Unmarked(_));
