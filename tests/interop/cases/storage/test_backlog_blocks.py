@@ -219,7 +219,11 @@ def test_a_backlog_that_would_fill_the_disk_as_documents_stays_in_the_journal(no
 
 
 def test_the_quota_survives_a_restart_and_a_wrong_one_gets_an_example(node):
-    for route, value in ("vhost-limits/%2F/max-bytes", "1GB"), ("parameters/vhost-limits/%2F/x", {"max-bytes": 0.5}):
+    for route, value in [
+        ("vhost-limits/%2F/max-bytes", "1GB"),
+        ("vhost-limits/%2F/max-bytes", -2),
+        ("parameters/vhost-limits/%2F/x", {"max-bytes": 0.5}),
+    ]:
         answer = node.api().request("PUT", route, {"value": value})
         assert answer.status == 400 and "1073741824 for 1 GiB" in answer.json["reason"]
     node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})

@@ -140,16 +140,18 @@ impl Limits {
 
     /// Reads the value of the limit `name`. The error gives an example.
     pub fn parse_value(name: &str, value: &serde_json::Value) -> Result<i64, String> {
-        let example = if name == Self::BYTES {
-            "1073741824 for 1 GiB"
+        let (example, value_min) = if name == Self::BYTES {
+            ("1073741824 for 1 GiB", -1)
         } else {
-            "1000"
+            // RabbitMQ takes any negative value for no limit.
+            ("1000", i64::MIN)
         };
-        value.as_i64().ok_or_else(|| {
-            format!(
+        match value.as_i64() {
+            Some(value) if value >= value_min => Ok(value),
+            Some(_) | None => Err(format!(
                 "the value of {name:?} must be an integer, such as {example}, or -1 for no limit"
-            )
-        })
+            )),
+        }
     }
 
     /// The value of a limit. A negative value means no limit.
