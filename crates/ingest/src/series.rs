@@ -225,7 +225,7 @@ impl SeriesWriter {
             has_counted = true;
         }
         if !self.is_backfilling(cursor) {
-            self.budget = DiskBudget::default();
+            self.budget.end_backfill();
         }
         self.is_paused = self.is_backfilling(cursor) && !has_counted;
         if !self.can_backfill(cursor) {
@@ -249,7 +249,10 @@ impl SeriesWriter {
                 .sink
                 .append(&target.backlog.collection, rows, from, to);
         };
-        let mut updates_max = DiskBudget::for_append(target, rows.len());
+        if self.is_paused {
+            self.budget.record_waiting(rows);
+        }
+        let mut updates_max = self.budget.for_append(target, rows.len());
         if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
             updates_max = updates_max.min(SLICE_UPDATES_MAX);
         }

@@ -70,7 +70,7 @@ impl LargestQueues {
         if self.is_collecting {
             for (vhost, file) in ingest.files() {
                 insert_if_largest(&mut self.by_disk, file.disk_bytes(), || {
-                    format!("the documents in {}", quoted(&vhost))
+                    format!("the documents and series in {}", quoted(&vhost))
                 });
             }
         }
@@ -90,7 +90,12 @@ impl LargestQueues {
             .iter()
             .map(|(bytes, name)| format!("{name} ({})", format_size(*bytes)))
             .collect();
-        format!(" The largest: {}.", holders.join(", "))
+        let scope = if node.cluster.is_some() {
+            " in the virtual hosts that this node leads"
+        } else {
+            ""
+        };
+        format!(" The largest{scope}: {}.", holders.join(", "))
     }
 
     /// Returns the queues and connections that use the most memory.

@@ -121,7 +121,8 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
             "Cancel its delayed messages or lower its retention; either deletes messages."
         }
         BacklogKind::Collection => {
-            "Check that its database accepts writes, or lower its retention, which deletes documents."
+            "If it also has the finding `series_paused`, follow that fix. Otherwise, check that its \
+             database accepts writes, or lower its retention, which deletes documents."
         }
         BacklogKind::Retained => "Delete the retained messages that are no longer needed.",
     }

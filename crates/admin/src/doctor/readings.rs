@@ -149,7 +149,7 @@ fn series_paused_finding(name: &str) -> Finding {
     let text = format!(
         "Collection {} has paused its series, because their rollups would fill the disk. Its \
          documents are still stored and checked for alerts, but series queries and the retention \
-         of documents wait.",
+         of documents wait. Its publishers are blocked if the documents then use up the space.",
         quoted(name)
     );
     let fix = "Add disk space, or lower the rule's `quarter_hour_max_age_seconds`, \

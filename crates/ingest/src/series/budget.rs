@@ -4,10 +4,15 @@
 //! fits into the *spare* space, which is the free space above `disk_free_limit` and a margin.
 //! Without spare space, a backfill uses only what the collection's retention frees. It must not stop
 //! altogether, because retention deletes only documents that have been counted.
+//!
+//! While publishers are throttled for disk space, the file may also grow by only a share of that
+//! space. Otherwise the rollups would leave so little that ordinary backlogs are blocked.
 
 use menzil_documents::Error;
+use menzil_documents::document::Row;
 use menzil_model::Name;
 use menzil_node::driver::Node;
+use menzil_node::resources::monitor::watermarks::disk_headroom;
 
 use crate::Ingest;
 use crate::cluster::Leader;
@@ -32,6 +37,12 @@ const MARGIN_BYTES: u64 = 8 << 20;
 /// The part of the margin that a cluster member may use if its series are needed.
 pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
 
+/// The least that the file may grow by while publishers are throttled.
+const SHARE_BYTES_MIN: u64 = 16 << 20;
+
+/// A waiting document adds this multiple of its size to that share. It takes up to two itself.
+const WAITING_BYTES_FACTOR: u64 = 4;
+
 /// How far a backfill without spare space may get ahead of retention.
 const GROWTH_BYTES_MAX: i64 = 1 << 20;
 
@@ -40,12 +51,15 @@ pub(super) struct DiskBudget {
     /// What a backfill has added since the spare space ran out, less what retention has deleted.
     /// It is `None` while there is spare space.
     growth_bytes: Option<i64>,
+    /// The size that the file may reach, or `None` while the disk is not near its limit.
+    file_bytes_max: Option<u64>,
 }
 
 impl DiskBudget {
     /// Returns the limit on the updates of a transaction that stores new documents.
-    pub(super) fn for_append(target: &Target<'_>, documents: usize) -> usize {
-        fitting_updates(target).max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
+    pub(super) fn for_append(&mut self, target: &Target<'_>, documents: usize) -> usize {
+        self.fitting_updates(target)
+            .max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
     }
 
     /// Whether a backfill could count the rest of a batch, so that an append need not count it all.
@@ -55,12 +69,46 @@ impl DiskBudget {
 
     /// Returns the limit on the updates of a backfill's next transaction, or `None` if it must wait.
     pub(super) fn for_backfill(&mut self, target: &Target<'_>) -> Option<usize> {
-        let updates = fitting_updates(target);
+        let updates = self.fitting_updates(target);
         if updates >= UPDATES_MIN {
             self.growth_bytes = None;
             return Some(updates);
         }
         (*self.growth_bytes.get_or_insert(0) < GROWTH_BYTES_MAX).then_some(UPDATES_MIN)
+    }
+
+    /// Enlarges the share for documents that are stored during a pause. Retention cannot delete them
+    /// until the earlier ones are counted, so a longer pause would soon take more space than it saves.
+    pub(super) fn record_waiting(&mut self, rows: &[Row]) {
+        if let Some(bytes_max) = &mut self.file_bytes_max {
+            let bytes: usize = rows.iter().map(|row| row.doc.len()).sum();
+            *bytes_max += bytes as u64 * WAITING_BYTES_FACTOR;
+        }
+    }
+
+    pub(super) fn end_backfill(&mut self) {
+        self.growth_bytes = None;
+    }
+
+    /// Returns how many updates fit into the spare space of this node, and of a majority in a cluster.
+    fn fitting_updates(&mut self, target: &Target<'_>) -> usize {
+        let bytes = usable_bytes(target.ingest, target.leader, &target.shard.name)
+            .min(self.remaining_share_bytes(target));
+        usize::try_from(bytes / UPDATE_BYTES).unwrap_or(usize::MAX)
+    }
+
+    fn remaining_share_bytes(&mut self, target: &Target<'_>) -> u64 {
+        let ingest = target.ingest;
+        if ingest.store.is_sqlite()
+            && let Some(headroom) = disk_headroom(&ingest.node, target.shard)
+        {
+            let bytes = file_bytes(ingest, &target.shard.name);
+            let share_bytes = (headroom.reserved_bytes / 3).max(SHARE_BYTES_MIN);
+            let bytes_max = self.file_bytes_max.get_or_insert(bytes + share_bytes);
+            return bytes_max.saturating_sub(bytes);
+        }
+        self.file_bytes_max = None;
+        u64::MAX
     }
 
     /// Runs a backfill or a deletion, and accounts for the space that it takes or frees.
@@ -89,12 +137,6 @@ impl Target<'_> {
         *growth_bytes += series.used_file_bytes()? - before;
         Ok(result)
     }
-}
-
-/// Returns how many updates fit into the spare space of this node, and of a majority in a cluster.
-fn fitting_updates(target: &Target<'_>) -> usize {
-    let bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
-    usize::try_from(bytes / UPDATE_BYTES).unwrap_or(usize::MAX)
 }
 
 /// Whether a rebuild would finish without a pause. It reuses the space of the deleted rollups.
