@@ -107,6 +107,8 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
 /// The smallest backlog that is reported while the sink has no error.
 const MESSAGES_MIN: u64 = 1000;
 
+const ALERTS_WAIT: &str = "Any alerts on its readings wait too.";
+
 /// The shortest delay of alerts by a correction that is reported.
 const ALERT_DELAY_MIN: Duration = Duration::from_secs(10);
 
@@ -144,7 +146,7 @@ fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
             ),
         ),
         Some(error) if is_disk_full_message(error) => (
-            format!("{state}, and cannot be written: the disk is full."),
+            format!("{state}, and cannot be written: the disk is full. {ALERTS_WAIT}"),
             format!(
                 "Add disk space, or lower the retention of documents or rollups, which deletes the \
                  oldest ones. `menzil documents list{}` shows their sizes.",
@@ -152,7 +154,7 @@ fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
             ),
         ),
         Some(error) => (
-            format!("{state}, and cannot be written: {error}."),
+            format!("{state}, and cannot be written: {error}. {ALERTS_WAIT}"),
             "Remove that cause. The backlog is stored as soon as the database accepts writes."
                 .to_owned(),
         ),

@@ -281,6 +281,16 @@ impl IngestRule {
         self.fields.as_deref().map_or(Ok(()), check_fields)?;
         let alerts = self.alerts.as_deref().unwrap_or_default();
         ReadingAlert::check_all(alerts)?;
+        for alert in alerts {
+            if let Some(limit) = alert.unreachable_limit(self.fields.as_deref().unwrap_or_default())
+            {
+                return Err(format!(
+                    "alert {:?} cannot fire, because `fields` skips all values beyond {limit}: \
+                     widen that range to what the sensor can measure",
+                    alert.name
+                ));
+            }
+        }
 
         let is_senml = self.senml == Some(true);
         let has_time_field = self.time_field.is_some();

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
+use super::ingest_field::IngestField;
+
 const ALERTS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 64;
 const FIELD_BYTES_MAX: usize = 255;
@@ -54,6 +56,19 @@ impl ReadingAlert {
                 .map_err(|error| format!("alert {name:?}: {error}"))?;
         }
         Ok(())
+    }
+
+    /// Returns the limit that no reading can pass, because the field's valid range ends there.
+    pub(super) fn unreachable_limit(&self, fields: &[IngestField]) -> Option<&Number> {
+        let name = self.field.as_ref()?;
+        let field = fields.iter().find(|field| field.name == *name)?;
+        if let (Some(above), Some(max)) = (&self.above, &field.max)
+            && above.as_f64() >= max.as_f64()
+        {
+            return Some(above);
+        }
+        let below = self.below.as_ref()?;
+        (below.as_f64() <= field.min.as_ref()?.as_f64()).then_some(below)
     }
 
     fn check(&self) -> Result<(), String> {

@@ -37,6 +37,8 @@ const PAUSE_FACTOR: u32 = 10;
 /// An alert should select a series once a document has this age, or this many have been stored.
 const FIRST_READING_MS: i64 = 60_000;
 const FIRST_READING_MESSAGES: u64 = 100;
+/// Without any document, it should do so after this time. The rule's topic may be misspelled.
+const FIRST_MESSAGE_MS: i64 = 120_000;
 
 #[derive(Default)]
 pub(crate) struct AlertWriter {
@@ -51,6 +53,8 @@ pub(crate) struct AlertWriter {
     /// The last document at the last review.
     reviewed_id: u64,
     next_match: Option<Instant>,
+    /// When the definitions were applied, in milliseconds since 1970.
+    applied_at: i64,
     /// Whether every definition has been found to select a series.
     are_all_matched: bool,
 }
@@ -98,6 +102,7 @@ impl AlertWriter {
             self.silence_due = 0;
             self.recent = None;
             self.next_match = None;
+            self.applied_at = now;
             self.are_all_matched = false;
             with_status(target, |status| {
                 status.unmatched.retain(|old| definitions.contains(old));
@@ -264,10 +269,14 @@ impl AlertWriter {
         if self.are_all_matched || self.next_match.is_some_and(|next| began < next) {
             return Ok(());
         }
-        let mut arrived_before = target.now_ms().cast_signed();
-        if target.backlog.stored < FIRST_READING_MESSAGES {
-            arrived_before -= FIRST_READING_MS;
-        }
+        let now = target.now_ms().cast_signed();
+        let arrived_before = if now - self.applied_at >= FIRST_MESSAGE_MS {
+            None
+        } else if target.backlog.stored < FIRST_READING_MESSAGES {
+            Some(now - FIRST_READING_MS)
+        } else {
+            Some(now)
+        };
         if let Some(unmatched) = target.series()?.unmatched_alerts(arrived_before)? {
             self.are_all_matched = unmatched.is_empty();
             with_status(target, |status| status.unmatched = unmatched);

@@ -729,6 +729,18 @@ def test_an_alert_on_a_field_that_never_appears_is_a_finding(node):
     until(lambda: not texts())
 
 
+def test_deleting_the_last_readings_does_not_make_a_device_silent(node, sink):
+    own = start(node, sink)
+    send(own, by_minute("a", [4]))
+    documents(own.api())
+    send(own, [reading("a", now(), 327)])
+    documents(own.api())
+    [before] = own.api().get(f"{AT}/latest", field="celsius")
+    correct(own.api(), DELETE, {"filter": {"celsius": 327}})
+    [after] = own.api().get(f"{AT}/latest", field="celsius")
+    assert (before["value"], after["value"], after["received_at"]) == (327, 4, before["received_at"])
+
+
 def test_an_invalid_alert_is_refused_with_its_reason(node):
     api = node().api()
     for alerts, reason in [
@@ -740,3 +752,5 @@ def test_an_invalid_alert_is_refused_with_its_reason(node):
     ]:
         answer = api.request("PUT", "ingest-rules/%2F/readings", RULE | {"alerts": alerts})
         assert answer.status == 400 and reason in answer.json["reason"], answer
+    answer = api.request("PUT", "ingest-rules/%2F/readings", RULE | {"fields": [{"name": "celsius", "max": 8}]})
+    assert answer.status == 400 and "skips all values beyond 8" in answer.json["reason"]

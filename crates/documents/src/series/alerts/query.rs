@@ -189,11 +189,16 @@ impl Series<'_> {
     }
 
     /// Returns the definitions that select no series, provided that the collection has a document
-    /// that arrived before the time `arrived_before`. Returns `None` otherwise.
-    pub fn unmatched_alerts(self, arrived_before: i64) -> Result<Option<Vec<Definition>>, Error> {
+    /// that arrived before the time `arrived_before`, if one is given. Returns `None` otherwise.
+    pub fn unmatched_alerts(
+        self,
+        arrived_before: Option<i64>,
+    ) -> Result<Option<Vec<Definition>>, Error> {
         let mut unmatched = None;
         self.change_alerts(|tables, alerts, _| {
-            if tables::first_id(tables)? / 1000 >= arrived_before {
+            if let Some(time) = arrived_before
+                && tables::first_id(tables)? / 1000 >= time
+            {
                 return Ok(());
             }
             let definitions: &mut Vec<_> =

@@ -8,6 +8,7 @@ use super::rollups::Source;
 use super::{Action, Corrector, Key, Step, sql_list};
 use crate::Error;
 use crate::document::Row;
+use crate::series::arrivals::Arrival;
 use crate::series::summary::{Reading, Summary};
 use crate::series::{Resolution, readings};
 use crate::sink::compact_json_bytes;
@@ -60,7 +61,9 @@ impl Corrector<'_, '_> {
         if !selected.is_empty() {
             self.delete_rows(&selected)?;
             if self.run.correction.position.has_series() {
-                self.mark_stale(&selected)?;
+                let readings = self.readings_of(&selected)?;
+                self.mark_stale(&readings)?;
+                self.keep_arrivals(&selected, &readings)?;
                 self.tables.mark_runs(&mut self.state, &selected)?;
             }
         }
@@ -142,14 +145,30 @@ impl Corrector<'_, '_> {
         Ok(())
     }
 
-    /// Marks the rollups that include these documents, and empties those to be counted again.
-    fn mark_stale(&mut self, rows: &[Row]) -> Result<(), Error> {
-        let readings = self.readings_of(rows)?;
+    /// Records when deleted readings arrived, because their devices were not silent then.
+    fn keep_arrivals(&mut self, rows: &[Row], readings: &[SeriesReading]) -> Result<(), Error> {
+        if self.state.alerts().is_none() {
+            return Ok(());
+        }
+        let by_id: HashMap<_, _> = rows
+            .iter()
+            .map(Arrival::from_row)
+            .map(|arrival| (arrival.id, arrival))
+            .collect();
+        let last_arrivals = readings
+            .iter()
+            .filter_map(|found| Some((found.series, *by_id.get(&found.reading.id)?)))
+            .collect();
+        self.tables.save_arrivals(&last_arrivals)
+    }
+
+    /// Marks the rollups that include these readings, and empties those to be counted again.
+    fn mark_stale(&mut self, readings: &[SeriesReading]) -> Result<(), Error> {
         for resolution in Resolution::ALL {
             let keys = readings.iter().map(|reading| reading.key(resolution));
             let mut rollups = self.load_rollups(resolution, keys.collect())?;
             let mut marked = BTreeMap::new();
-            for found in &readings {
+            for found in readings {
                 let key = found.key(resolution);
                 if let Some(rollup) = rollups.get_mut(&key)
                     && !rollup.is_stale
