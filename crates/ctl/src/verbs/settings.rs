@@ -384,7 +384,11 @@ fn parse_limits(text: &str) -> Result<Map<String, Value>, String> {
         .cloned()
         .filter(|limits| limits.values().all(Value::is_i64))
         .ok_or_else(|| {
-            r#"must be a JSON object with integer values, such as {"max-connections": 100}"#
-                .to_owned()
+            let example = if text.contains("max-bytes") {
+                r#"{"max-bytes": 1073741824} for 1 GiB"#
+            } else {
+                r#"{"max-connections": 100}"#
+            };
+            format!("must be a JSON object with integer values, such as {example}")
         })
 }
