@@ -112,6 +112,18 @@ def test_a_paused_shared_subscription_outlives_its_last_member(broker):
     assert member_of_group(broker, "member").payloads(1) == [b"kept"]
 
 
+def test_a_paused_shared_subscription_of_clean_sessions_survives_a_crash(broker):
+    member = member_of_group(broker, "member")
+    queue = path("queues", "/", "mqtt.share/g/t")
+    broker.api("PUT", f"{queue}/pause")
+    mqtt(broker, "sender").publish("t", b"kept", 1)
+    broker.kill9()
+    broker.start()
+    member = member_of_group(broker, "member")
+    broker.api("PUT", f"{queue}/resume")
+    assert member.payloads(1) == [b"kept"]
+
+
 def test_an_offline_member_does_not_use_up_max_unacked(broker):
     limit(broker, {"max-unacked": 1})
     absent = member_of_group(broker, "absent", clean=False)

@@ -14,7 +14,7 @@ use crate::mqtt::{
     DeliveryFlags, SessionConnection, SessionTarget, SharedSubscriptionGroup, TopicNotes,
 };
 use crate::publish_rules as rules;
-use crate::queue::StoredQueue;
+use crate::queue::{Queue, StoredQueue};
 use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
 use crate::shard::queues::{QueueRef, Queues};
 
@@ -194,9 +194,11 @@ impl Sessions {
                 .any(|(id, _)| self.is_shared_subscription_durable(queues, *id))
     }
 
-    /// Whether a shared subscription's messages are written to the journal.
+    /// Whether a shared subscription's messages are written to the journal. A paused one outlives
+    /// its members, so it stores them too.
     fn is_shared_subscription_durable(&self, queues: &Queues, id: QueueId) -> bool {
         self.shared_subscription_of(queues, id)
             .is_some_and(SharedSubscriptionGroup::is_durable)
+            || queues.by_id.get(&id).is_some_and(Queue::is_paused)
     }
 }
