@@ -3,6 +3,7 @@
 //! An *entry* is a message's place in a queue, and is called an *item* in the names of these types.
 //! The entries of a long queue are compactly encoded in blocks called *index pages*.
 
+use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 
 use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
@@ -140,9 +141,40 @@ impl QueueItem {
         }
     }
 
+    #[inline]
+    pub(crate) fn sizes(&self) -> MessageSizes {
+        MessageSizes {
+            body_bytes: self.extent.body_bytes,
+            total_bytes: self.extent.total_bytes,
+        }
+    }
+
     /// Returns the memory that the message uses when loaded.
     pub(crate) fn message_memory_bytes(&self) -> u64 {
         self.extent.total_bytes.saturating_add(ENTRY_OVERHEAD_BYTES)
+    }
+}
+
+/// The size of some messages, without and with their properties.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MessageSizes {
+    pub(crate) body_bytes: u64,
+    pub(crate) total_bytes: u64,
+}
+
+impl AddAssign for MessageSizes {
+    #[inline]
+    fn add_assign(&mut self, other: Self) {
+        self.body_bytes += other.body_bytes;
+        self.total_bytes += other.total_bytes;
+    }
+}
+
+impl SubAssign for MessageSizes {
+    #[inline]
+    fn sub_assign(&mut self, other: Self) {
+        self.body_bytes -= other.body_bytes;
+        self.total_bytes -= other.total_bytes;
     }
 }
 

@@ -338,14 +338,15 @@ impl Queue {
         self.next_sequence ^ self.index.prefetch_cache_lines()
     }
 
-    /// Returns the memory allowance for a delayed message. Only the message that is due next stays
-    /// in memory; the others can be read again in time.
-    pub(crate) fn delayed_message_memory_limit(&self, sequence: Sequence) -> u64 {
-        let head = self.index.head();
-        if head.is_some_and(|head| sequence < head.sequence) {
-            u64::MAX
-        } else {
-            0
+    /// Returns the memory allowance for a new delayed message. Only the message that is due next
+    /// stays in memory, so an earlier one evicts it. The others can be read again in time.
+    pub(crate) fn make_room_for_delayed_message(&mut self, sequence: Sequence) -> u64 {
+        match self.index.head().map(|head| head.sequence) {
+            Some(next) if sequence < next => {
+                self.index.evict_message(next);
+                u64::MAX
+            }
+            Some(_) | None => 0,
         }
     }
 

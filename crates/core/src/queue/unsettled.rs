@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
-use super::item::LoadedItem;
+use super::item::{LoadedItem, MessageSizes};
 
 /// The number of gaps that settled entries may leave in the list before it is compacted, and the
 /// capacity that an empty list may keep.
@@ -27,7 +27,7 @@ pub(crate) struct UnackedEntries {
     slots: VecDeque<(Sequence, Option<LoadedItem>)>,
     /// The number of slots that hold an entry.
     occupied: usize,
-    body_bytes: u64,
+    sizes: MessageSizes,
     /// The entries that were redelivered after later ones.
     out_of_order: BTreeMap<Sequence, LoadedItem>,
 }
@@ -37,14 +37,14 @@ impl UnackedEntries {
         (self.occupied + self.out_of_order.len()) as u64
     }
 
-    pub(crate) fn body_bytes(&self) -> u64 {
-        self.body_bytes
+    pub(crate) fn sizes(&self) -> MessageSizes {
+        self.sizes
     }
 
     #[inline]
     pub(crate) fn insert(&mut self, loaded: LoadedItem) {
         let sequence = loaded.sequence();
-        self.body_bytes += loaded.item.extent.body_bytes;
+        self.sizes += loaded.item.sizes();
         match self.slots.back() {
             Some((last, _)) if *last >= sequence => self.insert_out_of_order(loaded),
             _ => {
@@ -61,15 +61,15 @@ impl UnackedEntries {
     }
 
     /// Appends entries in ascending order. [`UnackedEntries::can_append`] must be true for the
-    /// first of them. `body_bytes` is the total size of their bodies.
+    /// first of them. `sizes` is the sum for all of them.
     #[inline]
     pub(crate) fn append(
         &mut self,
         entries: impl ExactSizeIterator<Item = LoadedItem>,
-        body_bytes: u64,
+        sizes: MessageSizes,
     ) {
         self.occupied += entries.len();
-        self.body_bytes += body_bytes;
+        self.sizes += sizes;
         self.slots
             .extend(entries.map(|loaded| (loaded.sequence(), Some(loaded))));
     }
@@ -81,17 +81,17 @@ impl UnackedEntries {
         mut should_remove: impl FnMut(&mut LoadedItem) -> bool,
     ) {
         let mut count = 0;
-        let mut body_bytes = 0;
+        let mut sizes = MessageSizes::default();
         for loaded in self.slots.iter_mut().map_while(|(_, slot)| slot.as_mut()) {
             if !should_remove(loaded) {
                 break;
             }
             count += 1;
-            body_bytes += loaded.item.extent.body_bytes;
+            sizes += loaded.item.sizes();
         }
         self.slots.drain(..count);
         self.occupied -= count;
-        self.body_bytes -= body_bytes;
+        self.sizes -= sizes;
         self.remove_empty_slots();
     }
 
@@ -141,7 +141,7 @@ impl UnackedEntries {
             && let Some((first, Some(loaded))) = self.slots.front_mut()
             && *first == sequence
         {
-            self.body_bytes -= loaded.item.extent.body_bytes;
+            self.sizes -= loaded.item.sizes();
             let result = visit(loaded);
             self.slots.pop_front();
             self.occupied -= 1;
@@ -162,7 +162,7 @@ impl UnackedEntries {
             .filter(|(slot_sequence, _)| *slot_sequence == sequence);
         if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
             self.occupied -= 1;
-            self.body_bytes -= loaded.item.extent.body_bytes;
+            self.sizes -= loaded.item.sizes();
             self.remove_empty_slots();
             return Some(loaded);
         }
@@ -171,7 +171,7 @@ impl UnackedEntries {
 
     fn remove_out_of_order_entry(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let loaded = self.out_of_order.remove(&sequence)?;
-        self.body_bytes -= loaded.item.extent.body_bytes;
+        self.sizes -= loaded.item.sizes();
         Some(loaded)
     }
 
@@ -191,7 +191,7 @@ impl UnackedEntries {
             for (_, loaded) in self.slots.range_mut(start..end) {
                 if let Some(loaded) = loaded.take() {
                     self.occupied -= 1;
-                    self.body_bytes -= loaded.item.extent.body_bytes;
+                    self.sizes -= loaded.item.sizes();
                     on_removed(loaded);
                 }
             }

@@ -302,6 +302,13 @@ impl Shard {
         self.queues.page_budget.disk_write_and_read_counts()
     }
 
+    /// Measures the recipients of a will. Its client has left, so nobody is throttled for it.
+    pub(crate) fn observe_will(&mut self, publish: &TopicPublish<'_>, route: &TopicRoute) {
+        let growth_bytes = self.monitoring.growth_bytes;
+        self.count_topic_growth(publish, route);
+        self.monitoring.growth_bytes = growth_bytes;
+    }
+
     /// Passes an MQTT publish to the measurement of growth and to the firehose.
     #[cold]
     pub(crate) fn observe_mqtt_publish(
@@ -311,29 +318,35 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) {
-        let targets = route.queues.iter().copied();
-        if self.monitoring.is_near_watermark {
-            let subscribers =
-                receiving_sessions(&self.queues, &self.settings, &route.sessions, publish.qos);
-            let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
-            self.monitoring.count_queue_growth(
-                &self.queues,
-                targets.clone().chain(subscribers).chain(shared_queues),
-                publish.total_bytes(),
-            );
-            if publish.retain {
-                self.monitoring.count_retained_growth(
-                    &self.queues,
-                    &self.sessions,
-                    publish.total_bytes(),
-                );
-            }
-        }
+        self.count_topic_growth(publish, route);
         if self.monitoring.is_tracing {
             let message = message_with_amqp_fields(&self.queues, &self.settings, session, publish);
+            let targets = route.queues.iter().copied();
             // MQTT has no channels, so the channel number is 0.
             self.monitoring
                 .trace_publish(&self.queues, connection, 0, &message, targets);
+        }
+    }
+
+    fn count_topic_growth(&mut self, publish: &TopicPublish<'_>, route: &TopicRoute) {
+        if !self.monitoring.is_near_watermark {
+            return;
+        }
+        let subscribers =
+            receiving_sessions(&self.queues, &self.settings, &route.sessions, publish.qos);
+        let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
+        let targets = route.queues.iter().copied();
+        self.monitoring.count_queue_growth(
+            &self.queues,
+            targets.chain(subscribers).chain(shared_queues),
+            publish.total_bytes(),
+        );
+        if publish.retain {
+            self.monitoring.count_retained_growth(
+                &self.queues,
+                &self.sessions,
+                publish.total_bytes(),
+            );
         }
     }
 }

@@ -365,7 +365,59 @@ fn fewer_consumers_pass_a_block_as_the_backlog_grows() {
     feed(&mut world, "commands", 1);
     assert_eq!(feed_until_held(&mut world, "flood"), 32);
     world.consume(key(1, 1), "flood", "draining");
-    assert!((700..=704).contains(&feed_until_held(&mut world, "flood")));
+    assert_eq!(feed_until_held(&mut world, "flood"), 32);
+}
+
+#[test]
+fn the_consumers_of_blocked_backlogs_share_two_thirds_of_the_headroom() {
+    let disk = Stage::Blocking {
+        headroom_bytes: 90 << 20,
+    };
+    for (names, excess_mib) in [(&["a"][..], 48), (&["a", "b", "c"][..], 20)] {
+        let mut world = world_with(names, Pressure { disk, ..LOW_DISK });
+        for name in names {
+            feed_until_held(&mut world, name);
+        }
+        world.qos(key(1, 1), 1);
+        world.consume(key(1, 1), "a", "draining");
+        assert_eq!((feed_until_held(&mut world, "a") + 8) / 16, excess_mib);
+    }
+}
+
+#[test]
+fn a_backlog_at_its_length_limit_is_blocked_if_its_messages_get_larger() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(500))]));
+    for _ in 0..500 {
+        world.publish("", "q", "small");
+    }
+    world.shard.set_pressure(LOW_DISK);
+    assert!((60..70).contains(&feed_until_held(&mut world, "q")));
+    assert_eq!(blocked(&mut world), ["queue 'q'"]);
+}
+
+#[test]
+fn unacknowledged_messages_count_with_their_properties() {
+    let mut world = world_with(&["q"], Pressure::default());
+    world.shard.set_quota(Some(1 << 20));
+    world.consume(key(1, 1), "q", "idle");
+    let headers = arguments(&[("large", Value::LongString(&[b'x'; 60_000]))]);
+    for _ in 0..20 {
+        world.publish_delayed("", "q", &headers, "body", false);
+    }
+    review(&mut world);
+    assert!(world.shard.is_blocked_by_quota());
+}
+
+#[test]
+fn delayed_messages_that_are_due_ever_earlier_leave_memory() {
+    let mut world = world_with(&[], Pressure::default());
+    delayed(&mut world, "fanout");
+    for milliseconds in (60_000..60_050).rev() {
+        let headers = arguments(&[("x-delay", Value::I32(milliseconds))]);
+        world.publish_delayed("x", "", &headers, &"x".repeat(64 * KIB), false);
+    }
+    assert_eq!(world.shard.content_bytes() / (64 << 10), 1);
 }
 
 #[test]

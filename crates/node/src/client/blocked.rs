@@ -108,7 +108,7 @@ impl Client {
         };
         let source_reason = source
             .and_then(|queue| batch.shard().find_queue_block(queue))
-            .map(|block| block.reason);
+            .map(|block| block.full_reason);
         messages.iter().enumerate().find_map(|(index, message)| {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
@@ -116,7 +116,7 @@ impl Client {
                 *origin != MessageOrigin::New
             } else {
                 // A reason names the backlog that causes the block.
-                source_reason.as_ref() == Some(&block.reason)
+                source_reason.as_ref() == Some(&block.full_reason)
             };
             (!is_exempt).then_some((index, block.reason))
         })

@@ -7,8 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use menzil_core::{BlockReason, ChannelKey, PendingPublish, Refusal, Request, Shard, Subject};
+use menzil_core::{
+    BlockReason, ChannelKey, PendingPublish, PublishBlock, Refusal, Request, Shard, Subject,
+};
 use menzil_node::auth::access::PermissionCache;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
@@ -170,7 +173,17 @@ impl<'a> LazyBatch<'a> {
         let connection = self.connection.id;
         let (batch, _) = self.lock()?;
         let block = batch.find_publish_block(connection, pending)?;
-        (!batch.try_pass_block(connection, &block, Some(pending.bytes()))).then_some(block.reason)
+        let may_pass = batch.try_pass_block(connection, &block, Some(pending.bytes()));
+        (!may_pass).then(|| self.reason_for_user(block))
+    }
+
+    fn reason_for_user(&self, block: PublishBlock) -> BlockReason {
+        let identity = self.connection.identity();
+        if identity.is_some_and(|identity| identity.current_tags().has(Tag::Monitoring)) {
+            block.full_reason
+        } else {
+            block.reason
+        }
     }
 
     /// Returns an upper estimate of what has arrived of the connection's incomplete messages.
@@ -200,7 +213,7 @@ impl<'a> LazyBatch<'a> {
                 bytes,
                 node.settings.assembling_bytes_per_node.0,
             )
-            .then_some(block.reason)
+            .then(|| self.reason_for_user(block))
     }
 
     /// Blocks the connection if this permitted publish must wait, and returns whether it must.

@@ -569,7 +569,9 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
         }
         CloseReason::Violated(fault) => &format!("protocol violation: {fault}"),
         CloseReason::Refused(reason) => &format!("refused: {reason:?}"),
-        CloseReason::Ended(EndReason::NoRoom) => "refused: no disk space for the session or will",
+        CloseReason::Ended(EndReason::NoRoom) => {
+            "refused: no disk space for the session or will, or the will's recipients are blocked"
+        }
         CloseReason::Ended(EndReason::TakenOver) => "session taken over by another connection",
         CloseReason::Ended(reason) => &format!("session ended: {reason:?}"),
         CloseReason::Stopped(reason) => &format!("closed by the server: {reason:?}"),

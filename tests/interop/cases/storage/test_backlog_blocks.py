@@ -175,6 +175,44 @@ def test_an_offline_session_is_blocked_until_it_is_deleted(node):
     publisher.expect(1, "basic.ack")
 
 
+def test_only_a_monitoring_user_is_told_the_client_of_a_blocked_session(node):
+    node.api().put("users/low", {"password": "secret", "tags": "management"})
+    node.api().put("permissions/%2F/low", {"configure": "", "write": ".*", "read": ""})
+    device = node.mqtt("device", clean=False)
+    device.subscribe(("t", 1))
+    device.sock.close()
+    publisher = node.amqp(confirms=True, user="low", password="secret")
+    leave_headroom(node, 64, 16)
+    assert flood(publisher, "amq.topic", "t")[0] == "low on disk: an MQTT session is using up the space"
+
+
+def test_traces_stop_at_a_blocked_queue_and_their_publishers_continue(node):
+    conn = node.amqp("traces", confirms=True)
+    conn.call(1, "queue.bind", queue="traces", exchange="amq.rabbitmq.trace", routing_key="#")
+    node.api().put("vhosts/%2F", {"tracing": True})
+    leave_headroom(node, 64, 16)
+    for _ in range(300):
+        assert settled_publish(conn, 1, "amq.direct", "nowhere", BODY).name == "basic.ack"
+    [finding] = until(lambda: findings(node, "publishers_blocked"), "the finding")
+    assert finding["object"] == "traces" and node.watermarks()["alarms"] == []
+    assert ready_count(conn, 1, "traces") < 150
+
+
+def test_a_will_for_a_blocked_queue_is_refused_before_the_alarm(node):
+    conn = node.amqp("abandoned")
+    conn.call(1, "queue.bind", queue="abandoned", exchange="amq.topic", routing_key="gone")
+    leave_headroom(node, 64, 24)
+
+    def is_accepted(topic):
+        client = rawmqtt.Client(node.host, node.mqtt_port, 4, None)
+        client.send_connect("device", will=(topic, b"x" * 60_000, 1, False))
+        with contextlib.closing(client.sock):
+            return client.connack().reason == 0
+
+    assert not all(is_accepted("gone") for _ in range(400))
+    assert is_accepted("other") and node.watermarks()["alarms"] == []
+
+
 def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
     put_rule(node, "readings", topic="t")
     publisher = node.amqp(confirms=True)

@@ -99,7 +99,7 @@ pub enum EndReason {
     /// The session's user was deleted.
     UserDeleted,
     /// Sent instead of [`SessionOutput::Opened`]: the disk is too full to store the session or its
-    /// will.
+    /// will, or the will would reach a blocked backlog.
     NoRoom,
 }
 

@@ -9,7 +9,7 @@ use menzil_model::Sequence;
 use menzil_model::fact::{Range, Returned};
 
 use super::QueueIndex;
-use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::item::{LoadedItem, MessageSizes, QueueItem};
 
 /// Entries that wait for a delayed retry. They still expire on time. Invariant: all fields describe
 /// the same entries.
@@ -21,12 +21,12 @@ pub(super) struct DelayedRetries {
     retry_times: BTreeSet<(u64, Sequence)>,
     /// The expiry times of the entries that have one.
     expiries: BTreeSet<(u64, Sequence)>,
-    pub(super) body_bytes: u64,
+    pub(super) sizes: MessageSizes,
 }
 
 impl DelayedRetries {
     fn insert(&mut self, ready_at: u64, loaded: LoadedItem) {
-        self.body_bytes += loaded.item.extent.body_bytes;
+        self.sizes += loaded.item.sizes();
         self.retry_times.insert((ready_at, loaded.sequence()));
         if let Some(at) = loaded.item.expires_at {
             self.expiries.insert((at, loaded.sequence()));
@@ -36,7 +36,7 @@ impl DelayedRetries {
 
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let (ready_at, loaded) = self.entries.remove(&sequence)?;
-        self.body_bytes -= loaded.item.extent.body_bytes;
+        self.sizes -= loaded.item.sizes();
         self.retry_times.remove(&(ready_at, sequence));
         if let Some(at) = loaded.item.expires_at {
             self.expiries.remove(&(at, sequence));

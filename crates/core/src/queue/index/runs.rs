@@ -10,7 +10,7 @@ use menzil_model::{Message, Sequence};
 use super::QueueIndex;
 use crate::memory::MessagePool;
 use crate::queue::JournalReferencesToRelease;
-use crate::queue::item::QueueItem;
+use crate::queue::item::{MessageSizes, QueueItem};
 
 impl QueueIndex {
     /// Iterates over the next entries to deliver, as long as their sequences are consecutive, they
@@ -49,20 +49,18 @@ impl QueueIndex {
     /// can be read again from disk go to `pool`.
     pub(crate) fn take_run(&mut self, count: usize, pool: &mut MessagePool) {
         let count = count.min(self.head.len());
-        let mut body_bytes = 0;
-        let mut total_bytes = 0;
+        let mut sizes = MessageSizes::default();
         let mut evicted_bytes = 0;
         for loaded in self.head.range_mut(..count) {
-            body_bytes += loaded.item.extent.body_bytes;
-            total_bytes += loaded.item.extent.total_bytes;
+            sizes += loaded.item.sizes();
             evicted_bytes += loaded.evictable_bytes();
             pool.recycle(loaded.take_evictable_message());
         }
 
-        self.unacked.append(self.head.drain(..count), body_bytes);
+        self.unacked.append(self.head.drain(..count), sizes);
         self.ready_count -= count as u64;
-        self.ready_bytes -= body_bytes;
-        self.ready_total_bytes -= total_bytes;
+        self.ready_bytes -= sizes.body_bytes;
+        self.ready_total_bytes -= sizes.total_bytes;
         self.evictable_bytes -= evicted_bytes;
         self.read_ahead.record_deliveries(count as u64);
         if self.head.is_empty() {

@@ -1,20 +1,33 @@
 //! Queue size statistics for operators. Each takes constant time.
 
 use super::QueueIndex;
-use crate::queue::item::LoadedItem;
+use crate::queue::item::{LoadedItem, MessageSizes};
 use crate::queue::page::{IndexPage, IndexPageContent};
 
 impl QueueIndex {
     /// Bytes of the bodies of all entries that are not ready.
     pub(crate) fn unsettled_bytes(&self) -> u64 {
-        self.unacked.body_bytes() + self.delayed_body_bytes()
+        self.unsettled_sizes().body_bytes
+    }
+
+    /// Bytes of the whole messages of all entries that are not ready.
+    pub(crate) fn unsettled_total_bytes(&self) -> u64 {
+        self.unsettled_sizes().total_bytes
+    }
+
+    fn unsettled_sizes(&self) -> MessageSizes {
+        let mut sizes = self.unacked.sizes();
+        if let Some(delayed) = &self.delayed {
+            sizes += delayed.sizes;
+        }
+        sizes
     }
 
     /// Bytes of the bodies of the entries that wait for a delayed retry.
     pub(crate) fn delayed_body_bytes(&self) -> u64 {
         self.delayed
             .as_deref()
-            .map_or(0, |delayed| delayed.body_bytes)
+            .map_or(0, |delayed| delayed.sizes.body_bytes)
     }
 
     /// Returns the approximate memory used by entries and their messages.
@@ -44,13 +57,17 @@ impl QueueIndex {
 
     /// Checks the cached byte totals against the entries; for tests.
     pub(super) fn check_byte_totals(&self) {
-        let mut body_bytes = 0;
+        let mut sizes = MessageSizes::default();
         let mut transient_bytes = 0;
         for item in self.all_items() {
-            body_bytes += item.extent.body_bytes;
+            sizes += item.sizes();
             transient_bytes += item.memory_only_bytes();
         }
-        assert_eq!(self.ready_bytes + self.unsettled_bytes(), body_bytes);
+        assert_eq!(self.ready_bytes + self.unsettled_bytes(), sizes.body_bytes);
+        assert_eq!(
+            self.ready_total_bytes + self.unsettled_total_bytes(),
+            sizes.total_bytes
+        );
         assert_eq!(self.memory_only_bytes, transient_bytes);
     }
 }

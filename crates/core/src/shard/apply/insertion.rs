@@ -203,7 +203,7 @@ fn insert_entry(
     queue.counters.entered += 1;
 
     let memory_limit = if queue.holds_delayed_messages() && item.is_on_disk() {
-        queue.delayed_message_memory_limit(item.sequence)
+        queue.make_room_for_delayed_message(item.sequence)
     } else {
         content_memory.memory_limit_for_entry(queue, &item, queue.has_consumer_or_mqtt_client())
     };

@@ -85,6 +85,15 @@ impl BacklogName {
         };
         format!("{noun} {}", quote(&self.name))
     }
+
+    /// Returns the phrase without the identifier of an MQTT client.
+    pub(super) fn describe_for_any_user(&self) -> String {
+        if self.kind == BacklogKind::Session {
+            "an MQTT session".to_owned()
+        } else {
+            self.to_string()
+        }
+    }
 }
 
 impl std::fmt::Display for BacklogName {
@@ -172,8 +181,12 @@ impl Measurement {
         }
     }
 
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.disk_bytes + self.memory_bytes
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.disk_bytes + self.memory_bytes == 0
+        self.total_bytes() == 0
     }
 
     /// Whether a new message is certain to make the backlog larger for some time.
@@ -183,7 +196,7 @@ impl Measurement {
 }
 
 pub(super) fn message_bytes(queue: &Queue) -> u64 {
-    queue.index.ready_total_bytes() + queue.index.unsettled_bytes()
+    queue.index.ready_total_bytes() + queue.index.unsettled_total_bytes()
 }
 
 fn oldest_delivery(queue: &Queue, has_consumer: bool) -> Option<u64> {

@@ -69,6 +69,7 @@ pub(super) struct CollectionShare {
 #[derive(Debug)]
 pub(super) struct Block {
     pub(super) reason: BlockReason,
+    pub(super) full_reason: BlockReason,
     pub(super) resource: Resource,
     /// The backlog that uses the resource: the blocked one, or one to which it forwards messages.
     pub(super) cause: BacklogId,
@@ -155,10 +156,14 @@ impl TrackedBacklog {
         if self.block.is_none()
             && let Some(name) = BacklogName::of(queues, id)
         {
-            let reason = format!("low on {}: {name} is using up the space", resource.name());
+            let reason = |name: &str| {
+                let resource = resource.name();
+                block_reason(format!("low on {resource}: {name} is using up the space"))
+            };
             self.was_blocked = true;
             self.block = Some(Box::new(Block {
-                reason: block_reason(reason),
+                reason: reason(&name.describe_for_any_user()),
+                full_reason: reason(&name.to_string()),
                 resource,
                 cause: id,
                 bytes: self.growth.bytes(resource),
@@ -311,6 +316,7 @@ impl Blocks {
         };
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
+            full_reason: BlockReason::clone(&block.full_reason),
             first_stage: None,
             meter: WorkMeter::default(),
             credit: StallCredit::default(),

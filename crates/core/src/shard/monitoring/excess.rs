@@ -6,7 +6,7 @@
 use super::pressure::Stage;
 
 pub(super) const EXCESS_BYTES_MAX: u64 = 48 << 20;
-pub(super) const ALLOWANCE_BYTES_MAX: u64 = 16 << 20;
+const ALLOWANCE_BYTES_MAX: u64 = EXCESS_BYTES_MAX / 3;
 const ALLOWANCE_BYTES_MIN: u64 = 2 << 20;
 
 /// The connections whose publishes pass a block. A larger value is stricter.
@@ -25,21 +25,35 @@ pub(crate) enum Exemption {
 pub(super) struct Excess {
     pub(super) bytes: u64,
     /// The excess that each of the first two exemptions may add.
-    pub(super) allowance_bytes: u64,
+    allowance_bytes: u64,
+    /// The excess at which nothing passes any longer.
+    bytes_max: u64,
 }
 
 impl Excess {
-    /// The blocked backlogs share an allowance of an eighth of the headroom.
-    pub(super) fn of_backlog(bytes: u64, stage: Stage, blocked_count: u64) -> Self {
-        let shared_bytes = match stage {
-            Stage::Blocking { headroom_bytes } => {
-                (headroom_bytes / 8).clamp(ALLOWANCE_BYTES_MIN, ALLOWANCE_BYTES_MAX)
-            }
-            Stage::Throttling | Stage::Normal => ALLOWANCE_BYTES_MAX,
-        };
+    pub(super) fn of_quota(bytes: u64) -> Self {
         Self {
             bytes,
-            allowance_bytes: shared_bytes / blocked_count.max(1),
+            allowance_bytes: ALLOWANCE_BYTES_MAX,
+            bytes_max: EXCESS_BYTES_MAX,
+        }
+    }
+
+    /// The blocked backlogs share an allowance of an eighth of the headroom, and a total excess of
+    /// two thirds of it.
+    pub(super) fn of_backlog(bytes: u64, stage: Stage, blocked_count: u64) -> Self {
+        let headroom_bytes = match stage {
+            Stage::Blocking { headroom_bytes } => headroom_bytes,
+            Stage::Throttling | Stage::Normal => u64::MAX,
+        };
+        let count = blocked_count.max(1);
+        let allowance_bytes =
+            (headroom_bytes / 8).clamp(ALLOWANCE_BYTES_MIN, ALLOWANCE_BYTES_MAX) / count;
+        Self {
+            bytes,
+            allowance_bytes,
+            bytes_max: (headroom_bytes / 3 * 2 / count)
+                .clamp(3 * allowance_bytes, EXCESS_BYTES_MAX),
         }
     }
 
@@ -48,7 +62,7 @@ impl Excess {
             Exemption::Consuming
         } else if self.remaining_bytes() > 0 {
             Exemption::Acknowledging
-        } else if self.bytes < EXCESS_BYTES_MAX {
+        } else if self.bytes < self.bytes_max {
             Exemption::Draining
         } else {
             Exemption::Nobody

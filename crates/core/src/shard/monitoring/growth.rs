@@ -10,6 +10,8 @@ const DRAINED_GROWTH_FACTOR: u64 = 2;
 const ABANDONED_GROWTH_FACTOR: u64 = 8;
 /// Each entry takes some space of its own, however many backlogs share its message.
 const SHARING_COUNT_MAX: u64 = 16;
+/// A backlog at its own limit may vary by a sixteenth of its size, up to this much.
+const VARIATION_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct Growth {
@@ -19,7 +21,8 @@ pub(super) struct Growth {
     sharing_count: u64,
     /// Whether the backlog has a consumer, or messages have left it.
     pub(super) is_drained: bool,
-    is_at_limit: bool,
+    /// The smallest size since the backlog reached its own limit, if it is at that limit.
+    limited_bytes_min: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +68,7 @@ impl Growth {
             removed_count_at_start: measurement.removed_count,
             sharing_count: 1,
             is_drained: measurement.has_consumer,
-            is_at_limit: measurement.is_at_limit,
+            limited_bytes_min: measurement.is_at_limit.then(|| measurement.total_bytes()),
         }
     }
 
@@ -74,7 +77,17 @@ impl Growth {
         self.sizes.memory.update(measurement.memory_bytes);
         self.is_drained =
             measurement.has_consumer || measurement.removed_count > self.removed_count_at_start;
-        self.is_at_limit = measurement.is_at_limit;
+        let bytes = measurement.total_bytes();
+        let bytes_min = self.limited_bytes_min.map_or(bytes, |min| min.min(bytes));
+        self.limited_bytes_min = measurement.is_at_limit.then_some(bytes_min);
+    }
+
+    /// Whether the backlog's own limit keeps its size level. It does not if the messages get larger.
+    fn is_level(&self) -> bool {
+        self.limited_bytes_min.is_some_and(|bytes_min| {
+            let variation_bytes = IGNORED_GROWTH_BYTES + (bytes_min / 16).min(VARIATION_BYTES_MAX);
+            self.sizes.disk.bytes + self.sizes.memory.bytes <= bytes_min + variation_bytes
+        })
     }
 
     pub(super) fn set_sharing_count(&mut self, count: u64) {
@@ -87,7 +100,7 @@ impl Growth {
 
     /// Whether the backlog's publishers are throttled.
     pub(super) fn is_growing(&self) -> bool {
-        !self.is_at_limit
+        !self.is_level()
             && self.sizes.disk.growth() + self.sizes.memory.growth() > IGNORED_GROWTH_BYTES
     }
 
@@ -96,7 +109,7 @@ impl Growth {
     pub(super) fn weight(&self, resource: Resource) -> u64 {
         let size = self.sizes.get(resource);
         let growth = size.growth();
-        if growth == 0 || self.is_at_limit || size.bytes < size.allowed_bytes {
+        if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
             return 0;
         }
         if self.is_drained {
@@ -136,6 +149,6 @@ impl Growth {
         if has_shrunk {
             size.allowed_bytes = size.bytes + size.bytes / 8;
         }
-        has_shrunk || self.is_at_limit
+        has_shrunk || self.is_level()
     }
 }

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value};
+use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, TableBuilder, Value};
 
 use super::Shard;
+use super::backlog::Measurement;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::headers::TRACE_EXCHANGE;
@@ -111,7 +112,7 @@ impl Shard {
     }
 
     /// Publishes an event as a persistent message, or a trace as a transient one. Returns false if
-    /// it could not be published or a target queue refused it.
+    /// it could not be published, or a target queue refused it or is blocked.
     pub fn announce(
         &mut self,
         now: u64,
@@ -139,9 +140,14 @@ impl Shard {
             self.topology
                 .route_broker_event(exchange.id, &keys, &properties, &mut self.targets);
         // The stores are the internal queues in which exchanges keep delayed or retained messages.
-        let targets = [self.targets.queues(), self.targets.stores()].concat();
+        let mut targets = [self.targets.queues(), self.targets.stores()].concat();
+        let routed_count = targets.len();
+        if self.has_blocks() {
+            targets.retain(|id| !self.is_blocked_for_notice(*id, notice.kind));
+        }
+        let reaches_all = targets.len() == routed_count;
         if targets.is_empty() {
-            return true;
+            return reaches_all;
         }
 
         let mut encoded_properties = Vec::new();
@@ -162,6 +168,14 @@ impl Shard {
             notice.body,
             chunk_bytes,
         );
+        if self.monitoring.is_near_watermark {
+            // A notice has no publisher that could be throttled.
+            let _charged_bytes = self.monitoring.blocks.observe_publish(
+                &self.queues.by_id,
+                targets.iter().copied(),
+                message.total_bytes(),
+            );
+        }
         let publish = RoutedPublish {
             message: Arc::new(message),
             persistent: is_event,
@@ -177,7 +191,21 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        self.enqueue_notice(&mut Context { now, log, effects }, publish)
+        self.enqueue_notice(&mut Context { now, log, effects }, publish) && reaches_all
+    }
+
+    /// A notice cannot wait. Traces stop at a block, as they do at an alarm. Events pass it for as
+    /// long as anything does. The quota does not stop those that are consumed.
+    fn is_blocked_for_notice(&self, queue: QueueId, kind: NoticeKind) -> bool {
+        self.find_queue_block(queue)
+            .is_some_and(|block| match kind {
+                NoticeKind::Trace => true,
+                NoticeKind::Event => {
+                    !block.has_exemptions()
+                        && (!block.is_quota
+                            || Measurement::of(&self.queues.by_id, queue).accumulates())
+                }
+            })
     }
 
     /// Enqueues a routed event or trace. Returns false if a target queue refused it.

@@ -10,8 +10,10 @@ use crate::shard::Shard;
 /// Why a publish must wait.
 #[derive(Clone, Debug)]
 pub struct PublishBlock {
-    /// The text for the publisher.
+    /// The text for the publisher. It names no MQTT client, because few users may list those.
     pub reason: BlockReason,
+    /// The text for a user with the `monitoring` tag.
+    pub full_reason: BlockReason,
     /// Whether only the quota of the virtual host stops the publish.
     pub is_quota: bool,
     pub(crate) exemption: Exemption,
@@ -58,6 +60,7 @@ impl Shard {
         let (quota, reason) = self.monitoring.blocks.quota.as_ref()?;
         quota.is_reached.then(|| PublishBlock {
             reason: BlockReason::clone(reason),
+            full_reason: BlockReason::clone(reason),
             is_quota: true,
             is_subtask: false,
             exemption: quota.excess().exemption(),
@@ -72,6 +75,7 @@ impl Shard {
         let excess = blocks.excess(id)?;
         Some(PublishBlock {
             reason: BlockReason::clone(&block.reason),
+            full_reason: BlockReason::clone(&block.full_reason),
             is_quota: false,
             is_subtask: false,
             exemption: excess.exemption(),
@@ -94,10 +98,14 @@ impl Shard {
             return None;
         }
         let name = BacklogName::of(&self.queues.by_id, BacklogId::Queue(id))?;
-        Some(PublishBlock {
-            reason: block_reason(format!(
+        let reason = |name: &str| {
+            block_reason(format!(
                 "low on disk: many backlogs are using up the space, and {name} has no consumer"
-            )),
+            ))
+        };
+        Some(PublishBlock {
+            reason: reason(&name.describe_for_any_user()),
+            full_reason: reason(&name.to_string()),
             is_quota: false,
             is_subtask: false,
             exemption,

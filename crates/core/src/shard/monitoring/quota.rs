@@ -6,7 +6,7 @@
 use menzil_model::Map;
 
 use super::backlog::{BacklogId, Measurement};
-use super::excess::{ALLOWANCE_BYTES_MAX, Excess};
+use super::excess::Excess;
 use super::stall::StallCredit;
 use super::work::WorkQueues;
 
@@ -46,10 +46,7 @@ impl Quota {
     }
 
     pub(super) fn excess(&self) -> Excess {
-        Excess {
-            bytes: self.used_bytes.saturating_sub(self.used_bytes_min),
-            allowance_bytes: ALLOWANCE_BYTES_MAX,
-        }
+        Excess::of_quota(self.used_bytes.saturating_sub(self.used_bytes_min))
     }
 
     /// Returns what the publishes of stalled workers may still add: at most a tenth of the limit.

@@ -2,13 +2,16 @@
 //!
 //! Invariant: a publish that deletes a retained message is never blocked.
 
-use menzil_model::{ConnectionId, Properties, QueueId};
+use menzil_model::fact::Will;
+use menzil_model::{ConnectionId, Name, Properties, QueueId};
 
-use crate::mqtt::{SessionTarget, TopicNotes, TopicPublish};
+use super::open::SMALL_WILL_BYTES;
+use crate::api::{Body, PublishRef};
+use crate::mqtt::{SessionOpen, SessionTarget, TopicNotes, TopicPublish};
 use crate::publish_rules as rules;
-use crate::shard::Shard;
 use crate::shard::monitoring::{Exemption, PublishBlock};
 use crate::shard::queues::QueueRef;
+use crate::shard::{PendingPublish, Shard};
 use crate::topology::{RoutingKeys, Targets};
 
 /// The parts of a message that decide where it is stored.
@@ -74,6 +77,66 @@ impl Shard {
             .chain(&recipients.ingest_queues)
             .chain(recipients.groups.iter().map(|(id, _)| id));
         self.find_recipient_block(message, queues.copied(), &recipients.sessions)
+    }
+
+    /// Whether a CONNECT must be refused. A will cannot wait, so none is accepted for a block that
+    /// nothing passes any longer. A client with a small will may still fetch its session's messages.
+    pub(super) fn has_blocked_will(
+        &mut self,
+        connection: ConnectionId,
+        open: &SessionOpen,
+    ) -> bool {
+        let Some(will) = &open.will else {
+            return false;
+        };
+        let is_draining = will.message.total_bytes() <= SMALL_WILL_BYTES
+            && self
+                .sessions
+                .queue_of_client(&self.queues, &open.client_id)
+                .is_some_and(|queue| queue.definition.durable && queue.index.len() > 0);
+        if is_draining {
+            return false;
+        }
+        let mut block = self.find_will_block(connection, open, will);
+        if will.retain {
+            let of_retained = self.block_of_retained().or_else(|| self.block_of_quota());
+            block = PublishBlock::stricter(block, of_retained);
+        }
+        block.is_some_and(|block| !block.has_exemptions())
+    }
+
+    /// The session does not exist yet, so the will is routed as a publish to its exchange.
+    fn find_will_block(
+        &mut self,
+        connection: ConnectionId,
+        open: &SessionOpen,
+        will: &Will,
+    ) -> Option<PublishBlock> {
+        let settings = &self.settings.sessions;
+        let exchange = match &open.exchange {
+            Some(name) => name.clone(),
+            None => Name::truncated_from(settings.exchange.as_bytes()),
+        };
+        let topic = TopicNotes::read(will.message.notes())?.topic;
+        let routing_key = settings.translation.key_of(topic)?;
+        let mut properties = Vec::new();
+        Properties {
+            delivery_mode: Some(will.qos.min(1) + 1),
+            ..Properties::default()
+        }
+        .write(&mut properties);
+        let publish = PublishRef {
+            exchange: exchange.as_bytes(),
+            routing_key: &routing_key,
+            mandatory: false,
+            properties: &properties,
+            body: Body::Whole(&[]),
+        };
+        let pending = PendingPublish::Exchange {
+            publish: &publish,
+            body_bytes: will.message.body_bytes(),
+        };
+        self.find_publish_block(connection, pending)
     }
 
     pub(crate) fn is_session_exempt(&self, session_ref: QueueRef, block: &PublishBlock) -> bool {

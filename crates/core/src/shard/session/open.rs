@@ -19,7 +19,7 @@ use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{DiscardReason, Shard};
 
 /// A will up to this size fits in the disk space that each session reserves for checkpoints.
-const SMALL_WILL_BYTES: u64 = 512;
+pub(super) const SMALL_WILL_BYTES: u64 = 512;
 
 impl Shard {
     /// Handles CONNECT. An existing connection with the same client identifier is closed.
@@ -33,7 +33,7 @@ impl Shard {
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             self.handle_session_timer(cx, id);
         }
-        if let Some(reason) = self.reason_to_refuse_connect(cx, open) {
+        if let Some(reason) = self.reason_to_refuse_connect(cx, connection, open) {
             cx.send_to_mqtt_client(connection, NO_WAIT, SessionOutput::Ended(reason));
             return;
         }
@@ -76,9 +76,17 @@ impl Shard {
         self.start_session_deliveries(session_ref.id);
     }
 
-    fn reason_to_refuse_connect(&self, cx: &Context<'_>, open: &SessionOpen) -> Option<EndReason> {
+    fn reason_to_refuse_connect(
+        &mut self,
+        cx: &Context<'_>,
+        connection: ConnectionId,
+        open: &SessionOpen,
+    ) -> Option<EndReason> {
+        let has_blocked_will = self.has_blocks() && self.has_blocked_will(connection, open);
         let sessions = &self.sessions;
-        if !sessions.has_disk_space_for_session(&self.queues, &self.settings.sessions, cx, open) {
+        if has_blocked_will
+            || !sessions.has_disk_space_for_session(&self.queues, &self.settings.sessions, cx, open)
+        {
             Some(EndReason::NoRoom)
         } else if sessions.would_take_over_bridge_session(&self.queues, open) {
             Some(EndReason::Administrative)

@@ -187,6 +187,7 @@ impl Shard {
     ) {
         let mut route = Box::default();
         self.find_topic_route(session, publish, &mut route);
+        self.observe_will(publish, &route);
         let publisher = Publisher {
             session,
             slot: None,

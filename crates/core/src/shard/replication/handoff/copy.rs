@@ -181,7 +181,7 @@ impl HandoffGrowth {
         let queues = shard.queues.by_id.iter_non_dormant();
         let queued_bytes: u64 = queues
             .filter(|queue| is_exported(queue))
-            .map(|queue| queue.index.ready_total_bytes() + queue.index.unsettled_bytes())
+            .map(|queue| queue.index.ready_total_bytes() + queue.index.unsettled_total_bytes())
             .sum();
         self.queued_bytes_min = self.queued_bytes_min.min(queued_bytes);
         if queued_bytes - self.queued_bytes_min < ESTIMATE_AFTER_BYTES {
