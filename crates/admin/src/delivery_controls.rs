@@ -31,5 +31,10 @@ pub(crate) fn pause_warnings(queue: &QueueView) -> Vec<String> {
     } else if queue.length_limits() != (None, None) {
         warnings.push("At the queue's length limit, new messages are refused.".to_owned());
     }
+    if queue.definition.name.as_bytes().starts_with(b"mqtt.share/") {
+        warnings.push(
+            "While the shared subscription has no member, it gets no new messages.".to_owned(),
+        );
+    }
     warnings
 }

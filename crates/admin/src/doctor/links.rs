@@ -91,7 +91,8 @@ fn link_finding(link: &Link) -> Option<Finding> {
                 "{subject} moves no messages: {}.",
                 reason.trim_end_matches('.')
             ),
-            "Correct what the error names: a setting, its definition or the other broker. \
+            "If the destination blocks publishers, reduce the backlog that causes that. Otherwise, \
+             correct what the error names: a setting, its definition or the other broker. \
              Its messages wait at the source."
                 .to_owned(),
         ),

@@ -157,6 +157,12 @@ impl Monitoring {
     /// Counts the explicit removal of an exchange or binding.
     pub(crate) fn count_routing_removal(&mut self) {
         self.routing_removals += 1;
+        self.record_route_change();
+    }
+
+    /// Records that some dead letters may take another route from now on.
+    pub(crate) fn record_route_change(&mut self) {
+        self.blocks.route_changes += 1;
     }
 
     /// Recomputes the flags that publishes and deliveries check.

@@ -1,10 +1,10 @@
 //! Which backlogs are blocked near a limit or at the quota, and when they resume.
 
 use menzil_core::{
-    BacklogReview, Body, PendingPublish, Pressure, PublishRef, Rejection, Request, ShardSettings,
-    Stage, Weights,
+    BacklogReview, Body, PendingPublish, Pressure, PublishRef, QueueBind, Rejection, Request,
+    ShardSettings, Stage, Weights,
 };
-use menzil_model::{ConnectionId, DeliveryTag, Table, Value};
+use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 
 use crate::delays::delayed;
 use crate::support::{World, arguments, key, name};
@@ -202,16 +202,107 @@ fn a_queue_that_keeps_dead_lettering_into_a_blocked_one_is_blocked_with_it() {
 }
 
 #[test]
-fn an_exchange_whose_due_messages_reach_a_blocked_queue_is_blocked_with_it() {
-    let mut world = world_with(&["due"], LOW_DISK);
-    delayed(&mut world, "fanout");
-    world.bind("due", "x", "");
+fn many_queues_that_dead_letter_into_a_blocked_one_share_its_excess() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    let names: Vec<_> = (0..50).map(|number| format!("source-{number}")).collect();
+    for name in &names {
+        world.declare_dead_lettering(name, "dead", &[("x-max-length", Value::I32(1))]);
+    }
+    let mut count = 0;
+    for name in names.iter().cycle().take(2000) {
+        if may_publish(&mut world, key(1, 1).connection, name) {
+            feed(&mut world, name, 1);
+            count += 1;
+        }
+    }
+    // Each source holds one message and forwards one more. The others are the weight and the excess.
+    assert_eq!(count, 2 * 50 + 16 + 96);
+}
+
+#[test]
+fn a_queue_resumes_when_its_dead_letters_take_another_route() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.bind("dead", "amq.fanout", "");
+    let settings = arguments(&[
+        ("x-max-length", Value::I32(1)),
+        ("x-dead-letter-exchange", Value::LongString(b"amq.fanout")),
+    ]);
+    world.declare_with("source", true, settings);
+    feed(&mut world, "source", 40);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    let binding = QueueBind {
+        queue: name("dead"),
+        exchange: name("amq.fanout"),
+        routing_key: name(""),
+        arguments: Table::default(),
+        nowait: false,
+    };
+    world.request(key(1, 1), Request::QueueUnbind(binding));
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+    world.bind("dead", "amq.fanout", "");
+    feed(&mut world, "source", 1);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+}
+
+#[test]
+fn only_the_delayed_messages_for_a_blocked_queue_wait() {
+    let mut world = world_with(&["due", "other"], LOW_DISK);
+    delayed(&mut world, "direct");
+    world.bind("due", "x", "due");
+    world.bind("other", "x", "other");
     let headers = arguments(&[("x-delay", Value::I32(10))]);
     for _ in 0..40 {
-        world.publish_delayed("x", "", &headers, &"x".repeat(64 * KIB), false);
+        world.publish_delayed("x", "due", &headers, &"x".repeat(64 * KIB), false);
         world.tick(20);
     }
-    assert_eq!(blocked(&mut world), ["exchange 'x'", "queue 'due'"]);
+    assert_eq!(blocked(&mut world), ["queue 'due'"]);
+    let mut properties = Vec::new();
+    Properties {
+        headers: Some(headers.as_bytes()),
+        ..Properties::default()
+    }
+    .write(&mut properties);
+    for (routing_key, must_wait) in [("due", true), ("other", false)] {
+        let publish = PublishRef {
+            exchange: b"x",
+            routing_key: routing_key.as_bytes(),
+            mandatory: false,
+            properties: &properties,
+            body: Body::Whole(&[]),
+        };
+        let block = world
+            .shard
+            .find_publish_block(key(1, 1).connection, (&publish).into());
+        assert_eq!(block.is_some(), must_wait, "{routing_key}");
+    }
+}
+
+#[test]
+fn ever_new_queues_that_fill_up_to_their_limit_are_stopped() {
+    let mut world = world_with(&[], LOW_DISK);
+    let accepted = (0..200).filter(|number| {
+        let name = format!("q-{number}");
+        world.declare_with(&name, true, arguments(&[("x-max-length", Value::I32(1))]));
+        let is_accepted = may_publish(&mut world, key(1, 1).connection, &name);
+        if is_accepted {
+            feed(&mut world, &name, 1);
+        }
+        review(&mut world);
+        is_accepted
+    });
+    assert!(accepted.count() < 64);
+}
+
+#[test]
+fn a_large_backlog_at_its_length_limit_may_grow_a_little() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(200))]));
+    feed(&mut world, "q", 200);
+    world.shard.set_pressure(LOW_DISK);
+    for _ in 0..200 {
+        world.publish("", "q", &"x".repeat(80 * KIB));
+    }
+    assert!(blocked(&mut world).is_empty());
 }
 
 #[test]

@@ -203,14 +203,14 @@ def test_a_will_for_a_blocked_queue_is_refused_before_the_alarm(node):
     conn.call(1, "queue.bind", queue="abandoned", exchange="amq.topic", routing_key="gone")
     leave_headroom(node, 64, 24)
 
-    def is_accepted(topic):
+    def is_accepted(topic, size=60_000):
         client = rawmqtt.Client(node.host, node.mqtt_port, 4, None)
-        client.send_connect("device", will=(topic, b"x" * 60_000, 1, False))
+        client.send_connect("device", will=(topic, b"x" * size, 1, False))
         with contextlib.closing(client.sock):
             return client.connack().reason == 0
 
     assert not all(is_accepted("gone") for _ in range(400))
-    assert is_accepted("other") and node.watermarks()["alarms"] == []
+    assert is_accepted("other") and is_accepted("gone", size=7) and node.watermarks()["alarms"] == []
 
 
 def test_a_collection_is_blocked_for_the_growth_of_its_file(node):

@@ -332,6 +332,7 @@ impl Queues {
         if *queue.settings == settings {
             return false;
         }
+        monitoring.record_route_change();
         if queue.settings.expires != settings.expires {
             // The new expiry period starts now, as in RabbitMQ.
             queue.unused_since = now;

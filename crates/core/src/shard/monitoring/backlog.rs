@@ -117,7 +117,7 @@ pub(super) struct Measurement {
     pub(super) has_consumer: bool,
     /// Identifies the oldest unsettled entry, if consumers hold unacknowledged deliveries.
     pub(super) oldest_delivery: Option<u64>,
-    /// Whether the backlog's own limit keeps it from growing.
+    /// Whether the backlog has reached a limit of its own.
     pub(super) is_at_limit: bool,
 }
 
@@ -181,12 +181,8 @@ impl Measurement {
         }
     }
 
-    pub(super) fn total_bytes(&self) -> u64 {
-        self.disk_bytes + self.memory_bytes
-    }
-
     pub(super) fn is_empty(&self) -> bool {
-        self.total_bytes() == 0
+        self.disk_bytes + self.memory_bytes == 0
     }
 
     /// Whether a new message is certain to make the backlog larger for some time.

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
-use super::excess::Excess;
+use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::stall::StallCredit;
 use super::work::WorkMeter;
-use crate::queue::QueueTable;
+use crate::queue::{Queue, QueueTable};
 
 /// Why a publish must wait, in at most 255 bytes. It names the backlog.
 pub type BlockReason = Arc<str>;
@@ -46,6 +46,10 @@ pub(super) struct Blocks {
     pub(super) database_bytes: u64,
     /// The number of times that a block has ended, or has given credit to waiting publishers.
     pub(super) ended_count: u64,
+    /// The number of changes after which dead letters may no longer reach a blocked backlog.
+    pub(super) route_changes: u64,
+    /// The small wills that were accepted for a block that nothing else passes, less one for each review.
+    pub(super) small_will_count: u32,
 }
 
 #[derive(Debug)]
@@ -54,7 +58,7 @@ pub(super) struct TrackedBacklog {
     pub(super) block: Option<Box<Block>>,
     /// Whether it has been blocked for its own size at some time.
     pub(super) was_blocked: bool,
-    /// The bytes of dead letters or due messages that it has passed to blocked backlogs.
+    /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
 }
@@ -75,6 +79,9 @@ pub(super) struct Block {
     pub(super) cause: BacklogId,
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
+    pub(super) was_at_limit: bool,
+    /// The value of [`Blocks::route_changes`] when the backlog was blocked because of another.
+    pub(super) route_changes: u64,
     /// The stage of the resource at the block's first review.
     pub(super) first_stage: Option<Stage>,
     pub(super) meter: WorkMeter,
@@ -129,6 +136,11 @@ impl TrackedBacklog {
         pressure: Pressure,
         weights: &Weights,
     ) -> bool {
+        for resource in Resource::ALL {
+            if *pressure.get(resource) >= Stage::Throttling {
+                self.growth.reset_taken_bytes(resource);
+            }
+        }
         let growth = &self.growth;
         let is_blamed = |resource: &Resource| {
             let own = growth.weight(*resource);
@@ -167,6 +179,8 @@ impl TrackedBacklog {
                 resource,
                 cause: id,
                 bytes: self.growth.bytes(resource),
+                was_at_limit: self.growth.is_at_limit,
+                route_changes: 0,
                 first_stage: None,
                 meter: WorkMeter::default(),
                 credit: StallCredit::default(),
@@ -299,8 +313,8 @@ impl Blocks {
         of_backlog.max(of_quota).unwrap_or_default()
     }
 
-    /// Observes a dead letter or a due message on its way from `source` to `target`. A source
-    /// that keeps feeding a blocked backlog is blocked too.
+    /// Observes a dead letter or a due message on its way from `source` to `target`. A queue that
+    /// keeps feeding a blocked backlog is blocked too. A delayed message is checked at its publish.
     pub(super) fn observe_forwarded(
         &mut self,
         queues: &QueueTable,
@@ -314,9 +328,21 @@ impl Blocks {
         let Some(block) = self.block_of(target) else {
             return;
         };
+        if queues
+            .get(&source)
+            .is_some_and(Queue::holds_delayed_messages)
+        {
+            return;
+        }
+        // The dead letters that can wait do so by now, and many sources could each add a few others.
+        let is_exhausted = block.is_losing_space(self.pressure)
+            && self
+                .own_excess(target)
+                .is_some_and(|excess| excess.exemption() == Exemption::Nobody);
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
             full_reason: BlockReason::clone(&block.full_reason),
+            route_changes: self.route_changes,
             first_stage: None,
             meter: WorkMeter::default(),
             credit: StallCredit::default(),
@@ -327,7 +353,9 @@ impl Blocks {
             .entry(BacklogId::Queue(source))
             .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, source)));
         tracked.forwarded_bytes += bytes + ENTRY_BYTES;
-        if tracked.block.is_none() && tracked.forwarded_bytes > IGNORED_GROWTH_BYTES {
+        if tracked.block.is_none()
+            && (is_exhausted || tracked.forwarded_bytes > IGNORED_GROWTH_BYTES)
+        {
             block.bytes = tracked.growth.bytes(block.resource);
             tracked.block = Some(Box::new(block));
             self.blocked_count += 1;

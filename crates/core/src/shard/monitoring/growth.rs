@@ -1,6 +1,7 @@
 //! The growth of one backlog while memory or disk space is near its limit (ADR 0022).
 
 use super::backlog::Measurement;
+use super::blocks::Block;
 use super::pressure::{PerResource, Resource};
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
@@ -10,8 +11,6 @@ const DRAINED_GROWTH_FACTOR: u64 = 2;
 const ABANDONED_GROWTH_FACTOR: u64 = 8;
 /// Each entry takes some space of its own, however many backlogs share its message.
 const SHARING_COUNT_MAX: u64 = 16;
-/// A backlog at its own limit may vary by a sixteenth of its size, up to this much.
-const VARIATION_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct Growth {
@@ -21,8 +20,7 @@ pub(super) struct Growth {
     sharing_count: u64,
     /// Whether the backlog has a consumer, or messages have left it.
     pub(super) is_drained: bool,
-    /// The smallest size since the backlog reached its own limit, if it is at that limit.
-    limited_bytes_min: Option<u64>,
+    pub(super) is_at_limit: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +30,8 @@ struct Size {
     bytes_min: u64,
     /// The smallest size since the stage in which backlogs are blocked began.
     blocking_bytes_min: u64,
+    /// Whether the backlog has filled up to its own limit in that stage.
+    has_filled: bool,
     /// After a block has ended, the backlog may grow to this size before it is blamed again.
     allowed_bytes: u64,
 }
@@ -42,6 +42,7 @@ impl Size {
             bytes,
             bytes_min: bytes,
             blocking_bytes_min: bytes,
+            has_filled: false,
             allowed_bytes: 0,
         }
     }
@@ -56,6 +57,16 @@ impl Size {
     fn growth(self) -> u64 {
         self.bytes - self.bytes_min
     }
+
+    /// A backlog that was already full varies with the size of its messages.
+    fn growth_at_limit(self) -> u64 {
+        let bytes = self.bytes - self.blocking_bytes_min;
+        if self.has_filled || bytes > IGNORED_GROWTH_BYTES {
+            bytes
+        } else {
+            0
+        }
+    }
 }
 
 impl Growth {
@@ -68,7 +79,7 @@ impl Growth {
             removed_count_at_start: measurement.removed_count,
             sharing_count: 1,
             is_drained: measurement.has_consumer,
-            limited_bytes_min: measurement.is_at_limit.then(|| measurement.total_bytes()),
+            is_at_limit: measurement.is_at_limit,
         }
     }
 
@@ -77,17 +88,11 @@ impl Growth {
         self.sizes.memory.update(measurement.memory_bytes);
         self.is_drained =
             measurement.has_consumer || measurement.removed_count > self.removed_count_at_start;
-        let bytes = measurement.total_bytes();
-        let bytes_min = self.limited_bytes_min.map_or(bytes, |min| min.min(bytes));
-        self.limited_bytes_min = measurement.is_at_limit.then_some(bytes_min);
-    }
-
-    /// Whether the backlog's own limit keeps its size level. It does not if the messages get larger.
-    fn is_level(&self) -> bool {
-        self.limited_bytes_min.is_some_and(|bytes_min| {
-            let variation_bytes = IGNORED_GROWTH_BYTES + (bytes_min / 16).min(VARIATION_BYTES_MAX);
-            self.sizes.disk.bytes + self.sizes.memory.bytes <= bytes_min + variation_bytes
-        })
+        if measurement.is_at_limit && !self.is_at_limit {
+            self.sizes.disk.has_filled = true;
+            self.sizes.memory.has_filled = true;
+        }
+        self.is_at_limit = measurement.is_at_limit;
     }
 
     pub(super) fn set_sharing_count(&mut self, count: u64) {
@@ -100,27 +105,34 @@ impl Growth {
 
     /// Whether the backlog's publishers are throttled.
     pub(super) fn is_growing(&self) -> bool {
-        !self.is_level()
+        !self.is_at_limit
             && self.sizes.disk.growth() + self.sizes.memory.growth() > IGNORED_GROWTH_BYTES
     }
 
     /// Returns the weight, which is 0 unless the backlog has grown. The earlier size counts too, so
-    /// that a large backlog is found again without its history.
+    /// that a large backlog is found again without its history. A backlog at its own limit counts only
+    /// with what it has taken since blocking became possible, as when its messages get larger.
     pub(super) fn weight(&self, resource: Resource) -> u64 {
         let size = self.sizes.get(resource);
-        let growth = size.growth();
-        if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
+        let growth = if self.is_at_limit {
+            size.growth_at_limit()
+        } else {
+            size.growth()
+        };
+        if growth == 0 || size.bytes < size.allowed_bytes {
             return 0;
         }
+        let is_varying = self.is_drained && growth <= IGNORED_GROWTH_BYTES;
+        let earlier_bytes = if self.is_at_limit || is_varying {
+            0
+        } else {
+            size.bytes_min
+        };
         if self.is_drained {
-            let earlier_bytes = if growth > IGNORED_GROWTH_BYTES {
-                size.bytes_min
-            } else {
-                0
-            };
-            return earlier_bytes + growth * DRAINED_GROWTH_FACTOR;
+            earlier_bytes + growth * DRAINED_GROWTH_FACTOR
+        } else {
+            (earlier_bytes + growth * ABANDONED_GROWTH_FACTOR) / self.sharing_count(resource)
         }
-        (size.bytes_min + growth * ABANDONED_GROWTH_FACTOR) / self.sharing_count(resource)
     }
 
     pub(super) fn sharing_count(&self, resource: Resource) -> u64 {
@@ -139,16 +151,21 @@ impl Growth {
     pub(super) fn reset_taken_bytes(&mut self, resource: Resource) {
         let size = self.sizes.get_mut(resource);
         size.blocking_bytes_min = size.bytes;
+        size.has_filled = false;
     }
 
-    /// Returns whether a backlog that was blocked at `blocked_bytes` may resume. If so, it may grow
-    /// again by a little less than it has shrunk.
-    pub(super) fn try_resume(&mut self, resource: Resource, blocked_bytes: u64) -> bool {
-        let size = self.sizes.get_mut(resource);
-        let has_shrunk = size.bytes <= blocked_bytes / 8 * 7;
+    /// Returns whether a backlog that was blocked for its size may resume. If it has shrunk, it may
+    /// grow again by a little less than that.
+    pub(super) fn try_resume(&mut self, block: &Block) -> bool {
+        let size = self.sizes.get_mut(block.resource);
+        let has_shrunk = size.bytes <= block.bytes / 8 * 7;
         if has_shrunk {
             size.allowed_bytes = size.bytes + size.bytes / 8;
         }
-        has_shrunk || self.is_level()
+        let has_new_limit = self.is_at_limit && !block.was_at_limit;
+        if has_new_limit {
+            self.reset_taken_bytes(block.resource);
+        }
+        has_shrunk || has_new_limit
     }
 }

@@ -10,6 +10,7 @@ use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, TableBuilde
 
 use super::Shard;
 use super::backlog::Measurement;
+use super::growth::IGNORED_GROWTH_BYTES;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::headers::TRACE_EXCHANGE;
@@ -194,18 +195,16 @@ impl Shard {
         self.enqueue_notice(&mut Context { now, log, effects }, publish) && reaches_all
     }
 
-    /// A notice cannot wait. Traces stop at a block, as they do at an alarm. Events pass it for as
-    /// long as anything does. The quota does not stop those that are consumed.
+    /// A notice cannot wait. Traces stop at a block, as they do at an alarm, and events pass it for as
+    /// long as anything does. The quota stops neither for a queue whose consumer keeps up.
     fn is_blocked_for_notice(&self, queue: QueueId, kind: NoticeKind) -> bool {
-        self.find_queue_block(queue)
-            .is_some_and(|block| match kind {
-                NoticeKind::Trace => true,
-                NoticeKind::Event => {
-                    !block.has_exemptions()
-                        && (!block.is_quota
-                            || Measurement::of(&self.queues.by_id, queue).accumulates())
-                }
-            })
+        let Some(block) = self.find_queue_block(queue) else {
+            return false;
+        };
+        let measurement = Measurement::of(&self.queues.by_id, queue);
+        let keeps_up = measurement.has_consumer && measurement.message_bytes < IGNORED_GROWTH_BYTES;
+        let may_pass = kind == NoticeKind::Event && block.has_exemptions();
+        !(may_pass || (block.is_quota && keeps_up))
     }
 
     /// Enqueues a routed event or trace. Returns false if a target queue refused it.

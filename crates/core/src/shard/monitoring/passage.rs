@@ -7,6 +7,9 @@ use super::blocks::{BlockReason, block_reason};
 use super::excess::Exemption;
 use crate::shard::Shard;
 
+/// The number of small wills that may be accepted at once for blocks that nothing else passes.
+const SMALL_WILLS_MAX: u32 = 10_000;
+
 /// Why a publish must wait.
 #[derive(Clone, Debug)]
 pub struct PublishBlock {
@@ -131,6 +134,14 @@ impl Shard {
                 .by_id
                 .get(&id)
                 .is_some_and(|queue| queue.pending_dead_letters.is_none())
+    }
+
+    /// Returns whether one more small will is accepted, because its client may be a needed consumer.
+    pub(crate) fn try_accept_small_will(&mut self) -> bool {
+        let count = &mut self.monitoring.blocks.small_will_count;
+        let is_accepted = *count < SMALL_WILLS_MAX;
+        *count += u32::from(is_accepted);
+        is_accepted
     }
 
     /// Whether the block exempts a message that a worker sends while it processes a delivery.

@@ -156,6 +156,8 @@ impl Shard {
             self.block_or_weigh_backlog(id, known, measured);
             self.report_if_blocked(id, review);
         }
+        let blocks = &mut self.monitoring.blocks;
+        blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
         self.monitoring.update_flags();
         review.next = next.unwrap_or_default();
         next.is_some()
@@ -179,9 +181,7 @@ impl Shard {
         let stays_blocked = match &tracked.block {
             None => false,
             Some(block) if *blocks.pressure.get(block.resource) == Stage::Normal => false,
-            Some(block) if block.cause == id => {
-                !tracked.growth.try_resume(block.resource, block.bytes)
-            }
+            Some(block) if block.cause == id => !tracked.growth.try_resume(block),
             Some(_) => feeds_blocked_backlog,
         };
         if stays_blocked {
@@ -215,20 +215,24 @@ impl Shard {
         }
     }
 
-    /// Whether the backlog is blocked because of another, and that reason still holds.
+    /// Whether the backlog is blocked because of another, and that reason still holds. After a change
+    /// of routes, its next dead letter shows that.
     fn feeds_blocked_backlog(&self, id: BacklogId) -> bool {
         let blocks = &self.monitoring.blocks;
         let (BacklogId::Queue(queue), Some(block)) = (id, blocks.block_of(id)) else {
             return false;
         };
-        let forwards =
-            |queue: &Queue| queue.has_dead_letter_exchange() || queue.holds_delayed_messages();
         // The cause must be blocked for its own size, or two queues could keep each other blocked.
         block.cause != id
+            && block.route_changes == blocks.route_changes
             && blocks
                 .block_of(block.cause)
                 .is_some_and(|other| other.cause == block.cause)
-            && self.queues.by_id.get(&queue).is_some_and(forwards)
+            && self
+                .queues
+                .by_id
+                .get(&queue)
+                .is_some_and(Queue::has_dead_letter_exchange)
     }
 
     fn block_or_weigh_backlog(&mut self, id: BacklogId, known: &Weights, measured: &mut Weights) {
@@ -247,7 +251,6 @@ impl Shard {
         }
         for resource in Resource::ALL {
             if *blocks.pressure.get(resource) >= Stage::Throttling {
-                tracked.growth.reset_taken_bytes(resource);
                 continue;
             }
             if tracked.was_blocked {

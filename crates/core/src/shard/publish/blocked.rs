@@ -184,15 +184,24 @@ impl Shard {
         let properties = Properties::of_stored(publish.properties);
         let keys = RoutingKeys::new(publish.routing_key, &properties).ok()?;
         let is_delayed = message_delay_ms(&properties).unwrap_or_default() > 0;
-        let _routed = self.router().route_for_publisher(
-            Some(connection),
-            exchange.id,
-            &keys,
-            &properties,
-            is_delayed,
-            targets,
-        );
-        let mut block = self.find_routed_block(targets, &keys, &properties, body_bytes)?;
+        let exchange = exchange.id;
+        let mut find_block = |is_delayed, targets: &mut Targets| {
+            let _routed = self.router().route_for_publisher(
+                Some(connection),
+                exchange,
+                &keys,
+                &properties,
+                is_delayed,
+                targets,
+            );
+            self.find_routed_block(targets, &keys, &properties, body_bytes)
+        };
+        let mut block = find_block(is_delayed, targets);
+        if !targets.delays().is_empty() {
+            // The queues that would get the message when it is due count too.
+            block = PublishBlock::stricter(block, find_block(false, targets));
+        }
+        let mut block = block?;
         block.is_subtask = is_subtask(&properties);
         Some(block)
     }

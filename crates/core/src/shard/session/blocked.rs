@@ -79,7 +79,7 @@ impl Shard {
         self.find_recipient_block(message, queues.copied(), &recipients.sessions)
     }
 
-    /// Whether a CONNECT must be refused. A will cannot wait, so none is accepted for a block that
+    /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted for a block that
     /// nothing passes any longer. A client with a small will may still fetch its session's messages.
     pub(super) fn has_blocked_will(
         &mut self,
@@ -89,7 +89,8 @@ impl Shard {
         let Some(will) = &open.will else {
             return false;
         };
-        let is_draining = will.message.total_bytes() <= SMALL_WILL_BYTES
+        let is_small = will.message.total_bytes() <= SMALL_WILL_BYTES;
+        let is_draining = is_small
             && self
                 .sessions
                 .queue_of_client(&self.queues, &open.client_id)
@@ -102,7 +103,10 @@ impl Shard {
             let of_retained = self.block_of_retained().or_else(|| self.block_of_quota());
             block = PublishBlock::stricter(block, of_retained);
         }
-        block.is_some_and(|block| !block.has_exemptions())
+        if block.is_none_or(|block| block.has_exemptions()) {
+            return false;
+        }
+        !(is_small && self.try_accept_small_will())
     }
 
     /// The session does not exist yet, so the will is routed as a publish to its exchange.
