@@ -14,6 +14,7 @@ use menzil_node::driver::Node;
 use menzil_node::monitoring::views;
 use menzil_node::resources::alarms::{Alarm, ResourceUsage};
 use menzil_node::resources::link_memory;
+use menzil_node::resources::monitor::watermarks::volume_bytes;
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
@@ -23,6 +24,8 @@ use super::words::{format_count, format_duration, format_size, quoted};
 const HOLDERS_MAX: usize = 3;
 /// A connection counts as a holder only if it buffers at least this many bytes.
 const CONNECTION_BYTES_MIN: u64 = 1 << 20;
+/// A volume should have room for this many segments of the journal.
+const SEGMENTS_MIN: u64 = 8;
 
 /// When each active alarm was first seen, by its name.
 #[derive(Default)]
@@ -207,7 +210,12 @@ fn report_alarm(
         format_count(blocked, "connection"),
         holders.describe(node, resource),
     );
-    let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
+    let finding = Finding::new(
+        Kind::Alarm,
+        setting,
+        text,
+        fix_for_volume(node, resource, fix),
+    );
     report.add(Audience::MonitoringUsers, finding.serious_if(true));
 
     // Users without the `monitoring` tag get a version without figures or other users'
@@ -280,7 +288,26 @@ fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueue
     };
     let largest = holders.describe(node, resource);
     let text = format!("Publishers to growing queues are throttled, because {cause}.{largest}");
-    Finding::new(Kind::LowLimit, setting, text, fix.to_owned())
+    Finding::new(
+        Kind::LowLimit,
+        setting,
+        text,
+        fix_for_volume(node, resource, fix),
+    )
+}
+
+/// On a small volume, the journal's preallocated segments take most of the space.
+fn fix_for_volume(node: &Node, resource: Resource, fix: &str) -> String {
+    let segment_bytes = node.settings.segment_bytes.0;
+    if resource == Resource::Disk && volume_bytes(node) / SEGMENTS_MIN < segment_bytes {
+        format!(
+            "The volume is small for journal segments of {}: enlarge it, or lower `segment_bytes` \
+             and restart the server. {fix}",
+            format_size(segment_bytes)
+        )
+    } else {
+        fix.to_owned()
+    }
 }
 
 fn memory_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {

@@ -134,10 +134,15 @@ fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
 }
 
 fn disk_margins(node: &Node, limit: u64) -> Margins {
-    let volume_bytes = rustix::fs::statvfs(&node.settings.data_dir).map_or(u64::MAX, |volume| {
+    Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes(node))
+}
+
+/// Returns the size of the data directory's file system, or `u64::MAX` if it is unknown.
+#[doc(hidden)]
+pub fn volume_bytes(node: &Node) -> u64 {
+    rustix::fs::statvfs(&node.settings.data_dir).map_or(u64::MAX, |volume| {
         volume.f_blocks.saturating_mul(volume.f_frsize)
-    });
-    Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes)
+    })
 }
 
 /// The space that is left before a disk alarm.
