@@ -100,6 +100,15 @@ impl Corrector {
     }
 }
 
+impl Writer {
+    /// Whether the last correction is a rebuild that still has documents to count.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.corrector.last().is_some_and(|last| {
+            matches!(last.action, Action::Rebuild(_)) && self.counted_id() < last.position.last_id()
+        })
+    }
+}
+
 impl Ingest {
     /// Begins a correction, which then continues by itself. Blocks the thread.
     #[doc(hidden)]
@@ -206,9 +215,7 @@ impl Ingest {
         let Some(run) = writer.corrector.last.clone() else {
             return Ok(None);
         };
-        let is_rebuilding = matches!(run.correction.action, Action::Rebuild(_))
-            && writer.counted_id() < run.correction.position.last_id();
-        let is_done = writer.is_correction_durable(self) && !is_rebuilding;
+        let is_done = writer.is_correction_durable(self) && !writer.is_rebuilding();
         if !is_done && let Some(Err(reason)) = feeder.status(backlog.id) {
             return Err(Error::Unavailable(format!(
                 "the correction is waiting: {reason}"

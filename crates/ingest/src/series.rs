@@ -205,7 +205,14 @@ impl SeriesWriter {
 
     /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most, as far as the disk has space.
     /// Returns whether it counted any.
-    pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
+    pub(crate) fn backfill(
+        &mut self,
+        target: &Target<'_>,
+        cursor: Cursor,
+        is_rebuild: bool,
+    ) -> Result<bool, Error> {
+        self.budget.is_rebuilding =
+            is_rebuild || self.state.as_ref().is_some_and(State::is_rebuilding);
         let began = Instant::now();
         let is_slice = self.finishing_since.is_some() && self.uses_slices(target);
         let mut has_counted = false;
@@ -249,9 +256,6 @@ impl SeriesWriter {
                 .sink
                 .append(&target.backlog.collection, rows, from, to);
         };
-        if self.is_paused {
-            self.budget.record_waiting(rows);
-        }
         let mut updates_max = self.budget.for_append(target, rows.len());
         if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
             updates_max = updates_max.min(SLICE_UPDATES_MAX);
@@ -264,7 +268,9 @@ impl SeriesWriter {
             Some(repeats) => repeats.mark(rows),
             None => Cow::Borrowed(rows),
         };
-        let (state, skipped) = series.append(&rows, from, to)?;
+        let (state, skipped) = self
+            .budget
+            .track_append(target, &rows, || series.append(&rows, from, to))?;
         if (from.last_id..to.last_id).contains(&state.counted_id) {
             self.finishing_since = Some(Instant::now());
         }

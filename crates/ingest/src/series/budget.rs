@@ -5,8 +5,9 @@
 //! Without spare space, a backfill uses only what the collection's retention frees. It must not stop
 //! altogether, because retention deletes only documents that have been counted.
 //!
-//! While publishers are throttled for disk space, the file may also grow by only a share of that
-//! space. Otherwise the rollups would leave so little that ordinary backlogs are blocked.
+//! While publishers are throttled for disk space, a collection's rollups may also outgrow its documents
+//! by only a *share* of that space. Otherwise they would leave so little that ordinary backlogs are
+//! blocked. A rebuild is exempt, because it reuses the space of the rollups that it has deleted.
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
@@ -37,11 +38,12 @@ const MARGIN_BYTES: u64 = 8 << 20;
 /// The part of the margin that a cluster member may use if its series are needed.
 pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
 
-/// The least that the file may grow by while publishers are throttled.
+/// The smallest share.
 const SHARE_BYTES_MIN: u64 = 16 << 20;
 
-/// A waiting document adds this multiple of its size to that share. It takes up to two itself.
-const WAITING_BYTES_FACTOR: u64 = 4;
+/// A new document pays for this multiple of its size, of which it takes up to half itself. A pause
+/// therefore ends before the documents that wait for retention take more space than it saves.
+const DOCUMENT_BYTES_FACTOR: usize = 4;
 
 /// How far a backfill without spare space may get ahead of retention.
 const GROWTH_BYTES_MAX: i64 = 1 << 20;
@@ -51,8 +53,9 @@ pub(super) struct DiskBudget {
     /// What a backfill has added since the spare space ran out, less what retention has deleted.
     /// It is `None` while there is spare space.
     growth_bytes: Option<i64>,
-    /// The size that the file may reach, or `None` while the disk is not near its limit.
-    file_bytes_max: Option<u64>,
+    /// The used part of the share, or `None` while no share applies.
+    used_share_bytes: Option<u64>,
+    pub(super) is_rebuilding: bool,
 }
 
 impl DiskBudget {
@@ -77,15 +80,6 @@ impl DiskBudget {
         (*self.growth_bytes.get_or_insert(0) < GROWTH_BYTES_MAX).then_some(UPDATES_MIN)
     }
 
-    /// Enlarges the share for documents that are stored during a pause. Retention cannot delete them
-    /// until the earlier ones are counted, so a longer pause would soon take more space than it saves.
-    pub(super) fn record_waiting(&mut self, rows: &[Row]) {
-        if let Some(bytes_max) = &mut self.file_bytes_max {
-            let bytes: usize = rows.iter().map(|row| row.doc.len()).sum();
-            *bytes_max += bytes as u64 * WAITING_BYTES_FACTOR;
-        }
-    }
-
     pub(super) fn end_backfill(&mut self) {
         self.growth_bytes = None;
     }
@@ -98,17 +92,35 @@ impl DiskBudget {
     }
 
     fn remaining_share_bytes(&mut self, target: &Target<'_>) -> u64 {
-        let ingest = target.ingest;
-        if ingest.store.is_sqlite()
-            && let Some(headroom) = disk_headroom(&ingest.node, target.shard)
+        if target.ingest.store.is_sqlite()
+            && !self.is_rebuilding
+            && let Some(headroom) = disk_headroom(&target.ingest.node, target.shard)
         {
-            let bytes = file_bytes(ingest, &target.shard.name);
             let share_bytes = (headroom.reserved_bytes / 3).max(SHARE_BYTES_MIN);
-            let bytes_max = self.file_bytes_max.get_or_insert(bytes + share_bytes);
-            return bytes_max.saturating_sub(bytes);
+            return share_bytes.saturating_sub(*self.used_share_bytes.get_or_insert(0));
         }
-        self.file_bytes_max = None;
+        self.used_share_bytes = None;
         u64::MAX
+    }
+
+    /// Stores and counts new documents, and accounts for the space that they take.
+    pub(super) fn track_append<T>(
+        &mut self,
+        target: &Target<'_>,
+        rows: &[Row],
+        append: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let Some(used_bytes) = &mut self.used_share_bytes else {
+            return append();
+        };
+        let mut added_bytes = 0;
+        let result = target.measure_growth(Some(&mut added_bytes), append)?;
+        let paid_bytes =
+            rows.iter().map(|row| row.doc.len()).sum::<usize>() * DOCUMENT_BYTES_FACTOR;
+        *used_bytes = used_bytes
+            .saturating_add_signed(added_bytes)
+            .saturating_sub(paid_bytes as u64);
+        Ok(result)
     }
 
     /// Runs a backfill or a deletion, and accounts for the space that it takes or frees.
@@ -117,7 +129,18 @@ impl DiskBudget {
         target: &Target<'_>,
         change: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        target.measure_growth(self.growth_bytes.as_mut(), change)
+        if self.growth_bytes.is_none() && self.used_share_bytes.is_none() {
+            return change();
+        }
+        let mut added_bytes = 0;
+        let result = target.measure_growth(Some(&mut added_bytes), change)?;
+        if let Some(growth_bytes) = &mut self.growth_bytes {
+            *growth_bytes += added_bytes;
+        }
+        if let Some(used_bytes) = &mut self.used_share_bytes {
+            *used_bytes = used_bytes.saturating_add_signed(added_bytes);
+        }
+        Ok(result)
     }
 }
 

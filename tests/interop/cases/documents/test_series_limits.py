@@ -5,12 +5,14 @@ import datetime
 import json
 import pathlib
 import shutil
+import subprocess
 
 import install
 from cluster import Cluster
 from management import message
 from mqtt_node import Node, node  # noqa: F401
 from support.collection_files import checkpoint, restore
+from support.corrections import REBUILD, correct
 from support.doctor_repairs import clears
 from support.ingest import postgres, postgres_server, sink  # noqa: F401
 from support.replicated_documents import ask
@@ -45,6 +47,36 @@ def test_counting_pauses_above_the_disk_limit(small_disk, until):
         until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
         until(lambda: own.api().request("GET", AT, field="f1").status == 200, limit=60)
         assert [one["count"] for one in own.api().get(AT, field="f1", step="1d")][-5:] == [1] * 5
+
+
+def test_rollups_take_only_a_share_near_the_limit_until_waiting_documents_take_more(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    settings = ["disk_free_limit=200 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        set_rule(own, series=None)
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in reversed(range(1200)))))
+        until(lambda: listed(own)["count"] == 1200, limit=60)
+        set_rule(own, max_documents=10)
+        until(lambda: "series_paused" in findings(own), limit=120)
+        assert shutil.disk_usage(small_disk).free > 350 << 20
+        send(own, one_each(*[{"ts": START, "f1": 1, "note": "x" * 10_000}] * 1000))
+        until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
+
+
+def test_a_rebuild_near_the_limit_needs_no_share(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["segment_bytes=1 MiB", "ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own)
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in reversed(range(1200)))))
+        until(lambda: own.api().request("GET", AT, field="f1", step="1d").status == 200, limit=120)
+        own.api().put("watermarks", {"disk_free_limit": 200 << 20})
+        until(lambda: "low_limit" in findings(own))
+        correct(own.api(), REBUILD)
+        assert len(own.api().get(AT, field="f1", step="1d")) == 1200
 
 
 def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
