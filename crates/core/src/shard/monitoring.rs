@@ -157,12 +157,34 @@ impl Monitoring {
     /// Counts the explicit removal of an exchange or binding.
     pub(crate) fn count_routing_removal(&mut self) {
         self.routing_removals += 1;
-        self.record_route_change();
     }
 
-    /// Records that some dead letters may take another route from now on.
-    pub(crate) fn record_route_change(&mut self) {
-        self.blocks.route_changes += 1;
+    /// Records that fewer dead letters may reach a queue from now on, or any queue if it is `None`.
+    pub(crate) fn record_lost_route(&mut self, queue: Option<QueueId>) {
+        let blocks = &mut self.blocks;
+        let is_blocked = |id| blocks.block_of(BacklogId::Queue(id)).is_some();
+        if blocks.blocked_count > 0 && queue.is_none_or(is_blocked) {
+            blocks.release_sources();
+            blocks.exhausted_routes.clear();
+            blocks.ended_count += 1;
+        }
+    }
+
+    /// Records that a queue's dead letters take another route from now on.
+    pub(crate) fn record_new_dead_letter_route(&mut self, queue: QueueId) {
+        let id = BacklogId::Queue(queue);
+        if self
+            .blocks
+            .block_of(id)
+            .is_some_and(|block| block.cause != id)
+        {
+            self.blocks.end_block(id);
+        }
+    }
+
+    /// Returns whether a publish has waited for the queue since the last call.
+    pub(crate) fn take_awaited(&mut self, queue: QueueId) -> bool {
+        self.blocks.awaited_queues.remove(&queue)
     }
 
     /// Recomputes the flags that publishes and deliveries check.
@@ -176,6 +198,7 @@ impl Monitoring {
 
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
+        self.blocks.awaited_queues.remove(&id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }

@@ -213,6 +213,24 @@ def test_a_will_for_a_blocked_queue_is_refused_before_the_alarm(node):
     assert is_accepted("other") and is_accepted("gone", size=7) and node.watermarks()["alarms"] == []
 
 
+def test_only_the_client_of_a_blocked_session_may_bring_a_large_will_for_it(node):
+    backend = node.mqtt("backend", clean=False)
+    backend.subscribe(("dev/#", 1))
+    backend.sock.close()
+    leave_headroom(node, 64, 24)
+    will = ("dev/" + "long" * 100, b"x" * 60_000, 1, False)
+
+    def is_accepted():
+        client = rawmqtt.Client(node.host, node.mqtt_port, 4, None)
+        client.send_connect("device", will=will)
+        with contextlib.closing(client.sock):
+            return client.connack().reason == 0
+
+    assert not all(is_accepted() for _ in range(400))
+    node.mqtt("backend", clean=False, will=will, present=True)
+    assert node.watermarks()["alarms"] == []
+
+
 def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
     put_rule(node, "readings", topic="t")
     publisher = node.amqp(confirms=True)

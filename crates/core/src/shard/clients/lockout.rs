@@ -261,6 +261,10 @@ impl Shard {
             return;
         };
         match self.lockout.unused_since(queue) {
+            // A waiting publish is tried again every second, and so renews this.
+            Some(_) if self.monitoring.take_awaited(id) => {
+                queue.unused_since = cx.now + 2 * RECHECK_DELAY_MS;
+            }
             // No client was refused since the queue's last use, so the queue has really expired.
             Some(since) if since == queue.unused_since => {
                 self.delete_queue(cx, id);

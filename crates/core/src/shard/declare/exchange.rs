@@ -99,6 +99,7 @@ impl Shard {
             }
 
             self.audit_exchange_deletion(cx, key.connection, name.as_bytes());
+            self.monitoring.record_lost_route(None);
             let deleted = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
             self.record_cascading_deletion(cx, None, &deleted);
             self.monitoring.count_routing_removal();
@@ -205,6 +206,11 @@ impl Shard {
             return;
         }
         self.audit_unbinding(cx, key.connection, &binding);
+        self.monitoring
+            .record_lost_route(match binding.destination {
+                Destination::Queue(queue) => Some(queue),
+                Destination::Exchange(_) => None,
+            });
         let deleted =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
         self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &deleted);

@@ -332,7 +332,9 @@ impl Queues {
         if *queue.settings == settings {
             return false;
         }
-        monitoring.record_route_change();
+        if queue.settings.dead_letters != settings.dead_letters {
+            monitoring.record_new_dead_letter_route(id);
+        }
         if queue.settings.expires != settings.expires {
             // The new expiry period starts now, as in RabbitMQ.
             queue.unused_since = now;

@@ -6,7 +6,7 @@
 //!
 //! Invariant: `blocked_count` is the number of tracked backlogs that have a block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::QueueId;
@@ -18,7 +18,7 @@ use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::stall::StallCredit;
 use super::work::WorkMeter;
-use crate::queue::{Queue, QueueTable};
+use crate::queue::{DeadLetterSettings, Queue, QueueTable};
 
 /// Why a publish must wait, in at most 255 bytes. It names the backlog.
 pub type BlockReason = Arc<str>;
@@ -32,6 +32,7 @@ const RATE_HALVINGS_MAX: u64 = 8;
 const WRITER_BYTES_MAX: u64 = 16 << 20;
 /// With less headroom, dead letters could use up the space before a review sees it.
 const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
+const EXHAUSTED_ROUTES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
@@ -46,8 +47,10 @@ pub(super) struct Blocks {
     pub(super) database_bytes: u64,
     /// The number of times that a block has ended, or has given credit to waiting publishers.
     pub(super) ended_count: u64,
-    /// The number of changes after which dead letters may no longer reach a blocked backlog.
-    pub(super) route_changes: u64,
+    /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
+    pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
+    /// The queues with `x-expires` for which a publish has waited since their timer last ran.
+    pub(super) awaited_queues: BTreeSet<QueueId>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u32,
 }
@@ -80,8 +83,6 @@ pub(super) struct Block {
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
     pub(super) was_at_limit: bool,
-    /// The value of [`Blocks::route_changes`] when the backlog was blocked because of another.
-    pub(super) route_changes: u64,
     /// The stage of the resource at the block's first review.
     pub(super) first_stage: Option<Stage>,
     pub(super) meter: WorkMeter,
@@ -180,7 +181,6 @@ impl TrackedBacklog {
                 cause: id,
                 bytes: self.growth.bytes(resource),
                 was_at_limit: self.growth.is_at_limit,
-                route_changes: 0,
                 first_stage: None,
                 meter: WorkMeter::default(),
                 credit: StallCredit::default(),
@@ -342,12 +342,14 @@ impl Blocks {
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
             full_reason: BlockReason::clone(&block.full_reason),
-            route_changes: self.route_changes,
             first_stage: None,
             meter: WorkMeter::default(),
             credit: StallCredit::default(),
             ..*block
         };
+        if is_exhausted && let Some(route) = dead_letter_route(queues, source) {
+            self.record_exhausted_route(route, target);
+        }
         let tracked = self
             .tracked
             .entry(BacklogId::Queue(source))
@@ -359,6 +361,28 @@ impl Blocks {
             block.bytes = tracked.growth.bytes(block.resource);
             tracked.block = Some(Box::new(block));
             self.blocked_count += 1;
+        }
+    }
+
+    fn record_exhausted_route(&mut self, route: &DeadLetterSettings, target: BacklogId) {
+        let routes = &mut self.exhausted_routes;
+        routes.retain(|(other, other_target)| other != route || *other_target != target);
+        routes.truncate(EXHAUSTED_ROUTES_MAX - 1);
+        routes.push_front((route.clone(), target));
+    }
+
+    /// Ends the blocks of the sources of dead letters, whose route may have changed. If it has not,
+    /// their next dead letter blocks them again.
+    pub(super) fn release_sources(&mut self) {
+        let sources: Vec<_> = self
+            .tracked
+            .iter()
+            .filter_map(|(id, tracked)| Some((*id, tracked.block.as_deref()?)))
+            .filter(|(id, block)| block.cause != *id)
+            .map(|(id, _)| id)
+            .collect();
+        for id in sources {
+            self.end_block(id);
         }
     }
 
@@ -410,6 +434,13 @@ impl Blocks {
         self.end_block(id);
         self.tracked.remove(&id);
     }
+}
+
+pub(super) fn dead_letter_route(queues: &QueueTable, id: QueueId) -> Option<&DeadLetterSettings> {
+    if queues.dormant(id).is_some() {
+        return None;
+    }
+    queues.get(&id)?.settings.dead_letters.as_deref()
 }
 
 pub(super) fn block_reason(mut text: String) -> BlockReason {

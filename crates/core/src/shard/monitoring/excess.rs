@@ -1,12 +1,14 @@
 //! Limits the *excess* of a blocked backlog or virtual host: its growth since the block began.
 //!
 //! Some publishes pass a block, because holding them could keep a backlog from shrinking. The larger
-//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], none does.
+//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], only a small *reserve*
+//! does. It is for the backlog's consumers, because dead letters and due messages can use up the rest.
 
 use super::pressure::Stage;
 
 pub(super) const EXCESS_BYTES_MAX: u64 = 48 << 20;
 const ALLOWANCE_BYTES_MAX: u64 = EXCESS_BYTES_MAX / 3;
+const RESERVE_BYTES_MAX: u64 = 2 << 20;
 const ALLOWANCE_BYTES_MIN: u64 = 2 << 20;
 
 /// The connections whose publishes pass a block. A larger value is stricter.
@@ -67,6 +69,10 @@ impl Excess {
         } else {
             Exemption::Nobody
         }
+    }
+
+    pub(super) fn reserve_bytes(self) -> u64 {
+        (self.allowance_bytes / 4).min(RESERVE_BYTES_MAX)
     }
 
     /// Returns what dead letters and the publishes of stalled workers may still add.

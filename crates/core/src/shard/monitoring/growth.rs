@@ -11,6 +11,10 @@ const DRAINED_GROWTH_FACTOR: u64 = 2;
 const ABANDONED_GROWTH_FACTOR: u64 = 8;
 /// Each entry takes some space of its own, however many backlogs share its message.
 const SHARING_COUNT_MAX: u64 = 16;
+/// A backlog at its own limit is level after this many reviews, about a second, without a new peak.
+const LEVEL_REVIEWS: u8 = 10;
+/// A full backlog may vary by half of its size, but at least by this much.
+const VARIATION_BYTES_MIN: u64 = 4 << 10;
 
 #[derive(Debug)]
 pub(super) struct Growth {
@@ -21,6 +25,9 @@ pub(super) struct Growth {
     /// Whether the backlog has a consumer, or messages have left it.
     pub(super) is_drained: bool,
     pub(super) is_at_limit: bool,
+    /// The largest size at that limit, and the reviews since it was reached.
+    peak_bytes: u64,
+    reviews_since_peak: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +68,9 @@ impl Size {
     /// A backlog that was already full varies with the size of its messages.
     fn growth_at_limit(self) -> u64 {
         let bytes = self.bytes - self.blocking_bytes_min;
-        if self.has_filled || bytes > IGNORED_GROWTH_BYTES {
+        let variation_bytes =
+            (self.blocking_bytes_min / 2).clamp(VARIATION_BYTES_MIN, IGNORED_GROWTH_BYTES);
+        if self.has_filled || bytes > variation_bytes {
             bytes
         } else {
             0
@@ -80,6 +89,8 @@ impl Growth {
             sharing_count: 1,
             is_drained: measurement.has_consumer,
             is_at_limit: measurement.is_at_limit,
+            peak_bytes: 0,
+            reviews_since_peak: 0,
         }
     }
 
@@ -92,7 +103,30 @@ impl Growth {
             self.sizes.disk.has_filled = true;
             self.sizes.memory.has_filled = true;
         }
+        let bytes = measurement.disk_bytes + measurement.memory_bytes;
+        if bytes > self.peak_bytes || !self.is_at_limit {
+            self.peak_bytes = bytes;
+            self.reviews_since_peak = 0;
+        }
         self.is_at_limit = measurement.is_at_limit;
+    }
+
+    pub(super) fn count_review(&mut self) {
+        self.reviews_since_peak = self.reviews_since_peak.saturating_add(1);
+    }
+
+    /// Blocking a backlog that its own limit keeps level would save no space.
+    fn is_level(&self) -> bool {
+        self.is_at_limit && self.reviews_since_peak >= LEVEL_REVIEWS
+    }
+
+    /// Returns what a level backlog took before it became level, for which those like it are blamed.
+    pub(super) fn level_bytes(&self, resource: Resource) -> u64 {
+        if self.is_level() {
+            self.sizes.get(resource).growth_at_limit() / self.sharing_count(resource)
+        } else {
+            0
+        }
     }
 
     pub(super) fn set_sharing_count(&mut self, count: u64) {
@@ -119,7 +153,7 @@ impl Growth {
         } else {
             size.growth()
         };
-        if growth == 0 || size.bytes < size.allowed_bytes {
+        if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
             return 0;
         }
         let is_varying = self.is_drained && growth <= IGNORED_GROWTH_BYTES;

@@ -3,8 +3,9 @@
 use menzil_model::{ConnectionId, QueueId};
 
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
-use super::blocks::{BlockReason, block_reason};
+use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
+use super::stall::StallCredit;
 use crate::shard::Shard;
 
 /// The number of small wills that may be accepted at once for blocks that nothing else passes.
@@ -26,6 +27,8 @@ pub struct PublishBlock {
     cause: Option<BacklogId>,
     /// What the publishes of stalled workers may still add.
     remaining_bytes: u64,
+    /// What its own consumers may publish once the excess has reached its limit.
+    reserve_bytes: u64,
 }
 
 impl PublishBlock {
@@ -52,7 +55,36 @@ impl Shard {
     /// Returns the block that a message of `bytes` meets in a queue of any role.
     pub(crate) fn block_of_queue(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         self.block_of_backlog(BacklogId::Queue(id))
+            .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes))
+    }
+
+    /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by
+    /// the route that an earlier one took.
+    fn block_of_dead_letters(&self, id: QueueId) -> Option<PublishBlock> {
+        let routes = &self.monitoring.blocks.exhausted_routes;
+        if routes.is_empty() || Measurement::of(&self.queues.by_id, id).has_consumer {
+            return None;
+        }
+        let route = dead_letter_route(&self.queues.by_id, id)?;
+        routes
+            .iter()
+            .filter(|(other, _)| other == route)
+            .filter_map(|(_, target)| self.block_of_backlog(*target))
+            .find(|block| !block.has_exemptions())
+    }
+
+    /// Keeps queues from expiring while a publish waits for them, because it would then be dropped.
+    pub(crate) fn record_awaited(&mut self, targets: &[QueueId]) {
+        let queues = &self.queues.by_id;
+        let can_expire = |id: &&QueueId| {
+            queues.dormant(**id).is_none()
+                && queues
+                    .get(id)
+                    .is_some_and(|queue| queue.settings.expires.is_some())
+        };
+        let awaited = &mut self.monitoring.blocks.awaited_queues;
+        awaited.extend(targets.iter().filter(can_expire));
     }
 
     pub(crate) fn block_of_retained(&self) -> Option<PublishBlock> {
@@ -69,6 +101,7 @@ impl Shard {
             exemption: quota.excess().exemption(),
             cause: None,
             remaining_bytes: quota.remaining_bytes(),
+            reserve_bytes: quota.excess().reserve_bytes(),
         })
     }
 
@@ -84,10 +117,12 @@ impl Shard {
             exemption: excess.exemption(),
             cause: Some(block.cause),
             remaining_bytes: excess.remaining_bytes(),
+            reserve_bytes: excess.reserve_bytes(),
         })
     }
 
     /// An empty backlog has no weight, so ever new ones could fill the disk with one message each.
+    /// So could those at their length limit that hold much less than the message.
     fn block_of_first_message(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let blocks = &self.monitoring.blocks;
         if blocks.blocked_count == 0 || id.is_backlog() {
@@ -97,7 +132,9 @@ impl Shard {
             .known
             .first_message_exemption(blocks.pressure.disk, bytes + ENTRY_BYTES)?;
         let measurement = Measurement::of(&self.queues.by_id, id);
-        if !measurement.is_empty() || measurement.has_consumer || measurement.removed_count > 0 {
+        let is_new = measurement.is_empty() && measurement.removed_count == 0;
+        let would_swell = measurement.is_at_limit && measurement.message_bytes < bytes / 2;
+        if measurement.has_consumer || !(is_new || would_swell) {
             return None;
         }
         let name = BacklogName::of(&self.queues.by_id, BacklogId::Queue(id))?;
@@ -114,6 +151,7 @@ impl Shard {
             exemption,
             cause: None,
             remaining_bytes: 0,
+            reserve_bytes: 0,
         })
     }
 
@@ -167,14 +205,30 @@ impl Shard {
         if charged_bytes >= block.remaining_bytes {
             return false;
         }
-        let blocks = &mut self.monitoring.blocks;
-        let credit = match block.cause {
-            Some(cause) => blocks.block_of_mut(cause).map(|block| &mut block.credit),
-            None => blocks.quota.as_mut().map(|(quota, _)| &mut quota.credit),
-        };
-        credit.is_some_and(|credit| {
+        self.credit_of(block).is_some_and(|credit| {
             (bytes.is_none() && credit.is_held_by(connection))
                 || credit.try_use(connection, charged_bytes)
         })
+    }
+
+    /// Returns whether the block's reserve has room for a message of `bytes`, and deducts it if so.
+    pub(crate) fn try_use_reserve(&mut self, block: &PublishBlock, bytes: u64) -> bool {
+        let Some(credit) = self.credit_of(block) else {
+            return false;
+        };
+        let used_bytes = credit.used_reserve_bytes + bytes + ENTRY_BYTES;
+        let fits = used_bytes <= block.reserve_bytes;
+        if fits {
+            credit.used_reserve_bytes = used_bytes;
+        }
+        fits
+    }
+
+    fn credit_of(&mut self, block: &PublishBlock) -> Option<&mut StallCredit> {
+        let blocks = &mut self.monitoring.blocks;
+        match block.cause {
+            Some(cause) => blocks.block_of_mut(cause).map(|block| &mut block.credit),
+            None => blocks.quota.as_mut().map(|(quota, _)| &mut quota.credit),
+        }
     }
 }

@@ -119,14 +119,23 @@ impl Weights {
     pub const MANY_BACKLOGS: u64 = 8;
 
     pub(super) fn add(&mut self, resource: Resource, is_drained: bool, weight: u64) {
-        let sums = if is_drained {
-            &mut self.drained
-        } else {
-            &mut self.abandoned
-        };
-        let sum = sums.get_mut(resource);
+        let sum = self.sum_mut(resource, is_drained);
         sum.total = sum.total.saturating_add(weight);
         sum.largest = sum.largest.max(weight);
+    }
+
+    /// Adds space for which other backlogs are blamed, because its own backlog cannot grow.
+    pub(super) fn add_level(&mut self, resource: Resource, is_drained: bool, bytes: u64) {
+        let sum = self.sum_mut(resource, is_drained);
+        sum.total = sum.total.saturating_add(bytes);
+    }
+
+    fn sum_mut(&mut self, resource: Resource, is_drained: bool) -> &mut WeightSum {
+        if is_drained {
+            self.drained.get_mut(resource)
+        } else {
+            self.abandoned.get_mut(resource)
+        }
     }
 
     pub(super) fn add_blocked(&mut self, resource: Resource, bytes: u64) {

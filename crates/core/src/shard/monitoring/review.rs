@@ -158,6 +158,9 @@ impl Shard {
         }
         let blocks = &mut self.monitoring.blocks;
         blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
+        if blocks.blocked_count == 0 {
+            blocks.exhausted_routes.clear();
+        }
         self.monitoring.update_flags();
         review.next = next.unwrap_or_default();
         next.is_some()
@@ -175,6 +178,7 @@ impl Shard {
             return;
         };
         tracked.update(measurement, blocks.database_bytes);
+        tracked.growth.count_review();
         if blocks.blocked_count == 0 {
             tracked.forwarded_bytes = 0;
         }
@@ -215,8 +219,7 @@ impl Shard {
         }
     }
 
-    /// Whether the backlog is blocked because of another, and that reason still holds. After a change
-    /// of routes, its next dead letter shows that.
+    /// Whether the backlog is blocked because of another, and that reason still holds.
     fn feeds_blocked_backlog(&self, id: BacklogId) -> bool {
         let blocks = &self.monitoring.blocks;
         let (BacklogId::Queue(queue), Some(block)) = (id, blocks.block_of(id)) else {
@@ -224,7 +227,6 @@ impl Shard {
         };
         // The cause must be blocked for its own size, or two queues could keep each other blocked.
         block.cause != id
-            && block.route_changes == blocks.route_changes
             && blocks
                 .block_of(block.cause)
                 .is_some_and(|other| other.cause == block.cause)
@@ -262,11 +264,9 @@ impl Shard {
                 );
             }
             if tracked.block.is_none() {
-                measured.add(
-                    resource,
-                    tracked.growth.is_drained,
-                    tracked.growth.weight(resource),
-                );
+                let growth = &tracked.growth;
+                measured.add(resource, growth.is_drained, growth.weight(resource));
+                measured.add_level(resource, growth.is_drained, growth.level_bytes(resource));
             }
         }
     }

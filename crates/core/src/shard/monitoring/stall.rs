@@ -41,6 +41,8 @@ pub(super) struct StallCredit {
     idle_reviews: u32,
     /// The reviews with unacknowledged deliveries since anything has left.
     stalled_reviews: u32,
+    /// What the backlog's consumers have published after its excess had reached the limit.
+    pub(super) used_reserve_bytes: u64,
 }
 
 #[derive(Debug)]

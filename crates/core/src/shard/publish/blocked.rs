@@ -1,7 +1,7 @@
 //! Finds out whether a publish would reach a blocked backlog (ADR 0022).
 //!
 //! The driver asks before it executes a publish, and keeps the publish in its input if it must
-//! wait. The question stores nothing, and can be asked before the body has arrived.
+//! wait. The question stores no message, and can be asked before the body has arrived.
 
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Properties, QueueId, Value};
@@ -136,10 +136,16 @@ impl Shard {
         if let Some(client) = self.streams.clients.get(&connection) {
             return !client.subscriptions.is_empty() && block.exemption <= Exemption::Acknowledging;
         }
-        block.exemption < Exemption::Nobody
-            && (self.try_exempt_consumer(connection, block, u8::from(bytes.is_some()))
+        if block.has_exemptions() {
+            return self.try_exempt_consumer(connection, block, u8::from(bytes.is_some()))
                 || (block.is_subtask && self.exempts_subtask(block))
-                || self.try_use_stall_credit(connection, block, bytes))
+                || self.try_use_stall_credit(connection, block, bytes);
+        }
+        let mut relaxed = block.clone();
+        relaxed.exemption = Exemption::Draining;
+        let is_draining = self.try_exempt_consumer(connection, &relaxed, 0)
+            || (block.is_subtask && self.exempts_subtask(&relaxed));
+        is_draining && bytes.is_some_and(|bytes| self.try_use_reserve(block, bytes))
     }
 
     /// Returns whether the block exempts the connection, whose acknowledgements would have to wait.
@@ -202,6 +208,7 @@ impl Shard {
             block = PublishBlock::stricter(block, find_block(false, targets));
         }
         let mut block = block?;
+        self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
         Some(block)
     }

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, Name, Properties, QueueId};
 
 use super::open::SMALL_WILL_BYTES;
 use crate::api::{Body, PublishRef};
-use crate::mqtt::{SessionOpen, SessionTarget, TopicNotes, TopicPublish};
+use crate::mqtt::{SessionOpen, SessionTarget, TopicNotes, TopicPublish, TopicRoute};
 use crate::publish_rules as rules;
 use crate::shard::monitoring::{Exemption, PublishBlock};
 use crate::shard::queues::QueueRef;
@@ -42,6 +42,9 @@ impl Shard {
         let shared_queues = route.shared_queues.iter().map(|(id, _)| id);
         let queues = route.queues.iter().chain(shared_queues).copied();
         let block = self.find_recipient_block(message, queues, &route.sessions);
+        if block.is_some() {
+            self.record_awaited(&route.queues);
+        }
         // The publish that follows uses the same route.
         if block.is_none() || route.is_cacheable() {
             self.queues.session_mut(session_ref)?.route = Some(route);
@@ -80,7 +83,7 @@ impl Shard {
     }
 
     /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted for a block that
-    /// nothing passes any longer. A client with a small will may still fetch its session's messages.
+    /// nothing passes any longer. The client of the blocked session is always accepted.
     pub(super) fn has_blocked_will(
         &mut self,
         connection: ConnectionId,
@@ -89,24 +92,23 @@ impl Shard {
         let Some(will) = &open.will else {
             return false;
         };
-        let is_small = will.message.total_bytes() <= SMALL_WILL_BYTES;
-        let is_draining = is_small
-            && self
-                .sessions
-                .queue_of_client(&self.queues, &open.client_id)
-                .is_some_and(|queue| queue.definition.durable && queue.index.len() > 0);
-        if is_draining {
-            return false;
-        }
         let mut block = self.find_will_block(connection, open, will);
         if will.retain {
             let of_retained = self.block_of_retained().or_else(|| self.block_of_quota());
             block = PublishBlock::stricter(block, of_retained);
         }
-        if block.is_none_or(|block| block.has_exemptions()) {
+        let Some(block) = block.filter(|block| !block.has_exemptions()) else {
             return false;
-        }
-        !(is_small && self.try_accept_small_will())
+        };
+        let is_small = will.message.total_bytes() <= SMALL_WILL_BYTES;
+        let is_draining = self
+            .sessions
+            .queue_of_client(&self.queues, &open.client_id)
+            .filter(|queue| queue.definition.durable && queue.index.len() > 0)
+            .is_some_and(|queue| {
+                is_small || (!block.is_quota && block.is_caused_by(queue.definition.id))
+            });
+        !(is_draining || (is_small && self.try_accept_small_will()))
     }
 
     /// The session does not exist yet, so the will is routed as a publish to its exchange.
@@ -122,7 +124,9 @@ impl Shard {
             None => Name::truncated_from(settings.exchange.as_bytes()),
         };
         let topic = TopicNotes::read(will.message.notes())?.topic;
-        let routing_key = settings.translation.key_of(topic)?;
+        let Some(routing_key) = settings.translation.key_of(topic) else {
+            return self.find_block_of_long_will(topic, will);
+        };
         let mut properties = Vec::new();
         Properties {
             delivery_mode: Some(will.qos.min(1) + 1),
@@ -141,6 +145,26 @@ impl Shard {
             body_bytes: will.message.body_bytes(),
         };
         self.find_publish_block(connection, pending)
+    }
+
+    /// A topic name that is too long for a routing key still reaches subscribers and collections.
+    fn find_block_of_long_will(&mut self, topic: &[u8], will: &Will) -> Option<PublishBlock> {
+        let scratch = &mut self.sessions.scratch;
+        let mut route = TopicRoute::default();
+        self.ingest
+            .find_ingest_queues_by_topic(topic, scratch, &mut route.queues);
+        self.sessions
+            .tree
+            .for_each_subscriber(topic, scratch, |found| route.add_recipient(found));
+        let message = TopicMessage {
+            topic,
+            qos: will.qos,
+            retain: false,
+            body_bytes: will.message.body_bytes(),
+        };
+        let shared_queues = route.shared_queues.iter().map(|(id, _)| id);
+        let queues = route.queues.iter().chain(shared_queues).copied();
+        self.find_recipient_block(message, queues, &route.sessions)
     }
 
     pub(crate) fn is_session_exempt(&self, session_ref: QueueRef, block: &PublishBlock) -> bool {
