@@ -107,6 +107,13 @@ impl Writer {
             matches!(last.action, Action::Rebuild(_)) && self.counted_id() < last.position.last_id()
         })
     }
+
+    /// Whether a rebuild is running that has freed the space of complete series.
+    pub(crate) fn reuses_space(&self) -> bool {
+        let was_counted =
+            |last: &Correction| last.position.counted_id() >= Some(last.position.last_id());
+        self.is_rebuilding() && self.corrector.last().is_some_and(was_counted)
+    }
 }
 
 impl Ingest {

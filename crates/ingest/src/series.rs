@@ -209,10 +209,10 @@ impl SeriesWriter {
         &mut self,
         target: &Target<'_>,
         cursor: Cursor,
-        is_rebuild: bool,
+        reuses_space: bool,
     ) -> Result<bool, Error> {
         self.budget.is_rebuilding =
-            is_rebuild || self.state.as_ref().is_some_and(State::is_rebuilding);
+            reuses_space || self.state.as_ref().is_some_and(State::is_rebuilding);
         let began = Instant::now();
         let is_slice = self.finishing_since.is_some() && self.uses_slices(target);
         let mut has_counted = false;

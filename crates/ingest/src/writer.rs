@@ -125,7 +125,7 @@ impl Writer {
             self.trim(target)?;
         }
         self.series.configure_alerts(target, cursor)?;
-        if self.series.backfill(target, cursor, self.is_rebuilding())? {
+        if self.series.backfill(target, cursor, self.reuses_space())? {
             self.trim(target)?;
         }
         self.series.review_alerts(target, cursor)?;

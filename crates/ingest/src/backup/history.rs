@@ -9,12 +9,17 @@ use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_documents::series::Series;
 use menzil_documents::series::correction::{Correction, CorrectionId, Run};
+use menzil_journal::{Disk, OsDisk};
 
 use super::backlogs::Backlog;
 use super::saved::Saved;
 use crate::applied_rules::AppliedRules;
 use crate::rules::Rules;
 use crate::rules::alerts::{AlertScopes, scopes_of};
+use crate::series::budget::updates_within;
+
+/// Counting leaves half of the free disk space unused, or this much if that is less.
+const KEPT_BYTES_MAX: u64 = 512 << 20;
 
 /// What the backup's journal says about the writer of one collection.
 #[derive(Default)]
@@ -236,7 +241,12 @@ impl<'a> History<'a> {
 
     /// Counts and deletes documents as the server did up to the restore point. Call it when the
     /// collection has all its documents and the snapshot's series.
-    pub(super) fn repeat(&self, series: Series<'_>, precedes_snapshot: bool) -> Result<(), Error> {
+    pub(super) fn repeat(
+        &self,
+        series: Series<'_>,
+        precedes_snapshot: bool,
+        disk: &OsDisk,
+    ) -> Result<(), Error> {
         let mut correction_id = CorrectionId::default();
         if let Some(run) = self.correction {
             series.store_correction(run)?;
@@ -280,7 +290,9 @@ impl<'a> History<'a> {
             };
         }
         match self.recorded_rules(count, u64::MAX) {
-            Some(rules) if !precedes_snapshot => self.apply_last_rules(series, rules, time_ms),
+            Some(rules) if !precedes_snapshot => {
+                self.apply_last_rules(series, rules, time_ms, disk)
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -292,8 +304,10 @@ impl<'a> History<'a> {
         series: Series<'_>,
         rules: &Rules,
         time_ms: u64,
+        disk: &OsDisk,
     ) -> Result<(), Error> {
         let cutoffs = rules.rollup_cutoffs(time_ms);
+        let mut deletable_id_max = self.stored_id;
         if let Some(settings) = rules.series_settings() {
             let state = series.configure(&settings)?;
             let last = self
@@ -308,7 +322,7 @@ impl<'a> History<'a> {
             };
             series.define_alerts(&definitions, 0, time_ms.cast_signed())?;
             series.repeat_ends_of_silences(self.stored_id)?;
-            series.count_all(self.stored_id, cutoffs)?;
+            deletable_id_max = self.count_what_fits(series, cutoffs, disk)?;
         } else if series.state()?.is_some() {
             while series.trim_rollups(cutoffs)? > 0 {}
         }
@@ -318,7 +332,36 @@ impl<'a> History<'a> {
             .documents_max
             .map(|max| max + self.waiting_documents);
         retention.bytes_max = retention.bytes_max.map(|max| max + self.waiting_bytes);
-        while series.trim_documents(retention, self.stored_id)? > 0 {}
+        while series.trim_documents(retention, deletable_id_max)? > 0 {}
         Ok(())
+    }
+
+    /// Counts the remaining documents, and returns the id up to which they are counted. The server may
+    /// have paused its series, so those that would fill the disk are left to the restored server.
+    fn count_what_fits(
+        &self,
+        series: Series<'_>,
+        cutoffs: [i64; 3],
+        disk: &OsDisk,
+    ) -> Result<u64, Error> {
+        let free_bytes = || disk.free_bytes().unwrap_or(u64::MAX);
+        let kept_bytes = (free_bytes() / 2).min(KEPT_BYTES_MAX);
+        let mut previous_id = None;
+        loop {
+            // Expired series are deleted first, so that they do not count towards `series_max`.
+            while series.trim_rollups(cutoffs)? > 0 {}
+            let spare_bytes = free_bytes().saturating_sub(kept_bytes);
+            if spare_bytes == 0
+                && let Some(counted_id) = previous_id
+            {
+                return Ok(counted_id);
+            }
+            let (state, _) = series
+                .with_updates_max(updates_within(spare_bytes))
+                .backfill(self.stored_id)?;
+            if previous_id.replace(state.counted_id) == Some(state.counted_id) {
+                return Ok(self.stored_id);
+            }
+        }
     }
 }

@@ -163,7 +163,7 @@ fn restore_collections(
             format!("collection {name} of virtual host {vhost:?}: {text}")
         };
         let sink = Store::sqlite(directory).sink(vhost);
-        match restore_collection(sink.as_ref(), *id, backlog, saved, &staging) {
+        match restore_collection(sink.as_ref(), *id, backlog, saved, &staging, journal) {
             Ok(warning) => warnings.extend(warning.map(|text| describe(&text))),
             // SQLite cannot create this collection, for example because of its name. The running
             // server cannot create it either, and keeps its messages in the backlog.
@@ -181,6 +181,7 @@ fn restore_collection(
     backlog: &Backlog,
     saved: &Saved,
     staging: &StagingDatabase,
+    disk: &OsDisk,
 ) -> Result<Option<&'static str>, Error> {
     let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
     let mut writer = CollectionWriter::open(sink, name)?;
@@ -213,6 +214,7 @@ fn restore_collection(
     history.repeat(
         Series::new(sink.database()?, &writer.name),
         precedes_snapshot,
+        disk,
     )?;
     for path in saved.indexed_paths(&backlog.key, later.deletion_index.unwrap_or(u64::MAX)) {
         query::create_index(sink, &writer.name, path)?;

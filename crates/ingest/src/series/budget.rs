@@ -196,7 +196,12 @@ fn spare_bytes(ingest: &Ingest) -> u64 {
 
 /// Returns the limit on the updates of a transaction in which a copy follows another.
 pub(crate) fn copy_updates_max(node: &Node) -> usize {
-    usize::try_from(local_spare_bytes(node) / UPDATE_BYTES)
+    updates_within(local_spare_bytes(node))
+}
+
+/// Returns the limit on the updates of a transaction that should take no more than `bytes`.
+pub(crate) fn updates_within(bytes: u64) -> usize {
+    usize::try_from(bytes / UPDATE_BYTES)
         .unwrap_or(usize::MAX)
         .max(UPDATES_MIN)
 }

@@ -9,6 +9,7 @@ import subprocess
 
 import install
 from cluster import Cluster
+from command_line import menzil
 from management import message
 from mqtt_node import Node, node  # noqa: F401
 from support.collection_files import checkpoint, restore
@@ -47,6 +48,25 @@ def test_counting_pauses_above_the_disk_limit(small_disk, until):
         until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
         until(lambda: own.api().request("GET", AT, field="f1").status == 200, limit=60)
         assert [one["count"] for one in own.api().get(AT, field="f1", step="1d")][-5:] == [1] * 5
+
+
+def test_paused_series_are_restored_on_a_disk_of_the_same_size(small_disk, tmp_path, until):
+    settings = [f"disk_free_limit={8 << 20}", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        set_rule(own, series=None)
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in reversed(range(1000)))))
+        until(lambda: listed(own)["count"] == 1000, limit=60)
+        set_rule(own)
+        until(lambda: "series_paused" in findings(own), limit=60)
+        menzil("backup", tmp_path / "backup", "--data-dir", own.data)
+        own.stop()
+        shutil.rmtree(own.data)
+        menzil("restore", tmp_path / "backup", "--data-dir", own.data)
+        own.start()
+        until(lambda: "series_paused" in findings(own), limit=60)
+        assert listed(own)["count"] == 1000
 
 
 def test_rollups_take_only_a_share_near_the_limit_until_waiting_documents_take_more(small_disk, until):
