@@ -182,11 +182,6 @@ impl Monitoring {
         }
     }
 
-    /// Returns whether a publish has waited for the queue since the last call.
-    pub(crate) fn take_awaited(&mut self, queue: QueueId) -> bool {
-        self.blocks.awaited_queues.remove(&queue)
-    }
-
     /// Recomputes the flags that publishes and deliveries check.
     fn update_flags(&mut self) {
         self.is_near_watermark = self.blocks.must_observe();
@@ -199,6 +194,7 @@ impl Monitoring {
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
         self.blocks.awaited_queues.remove(&id);
+        self.blocks.kept_queues.remove(&id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }

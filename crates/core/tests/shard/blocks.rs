@@ -231,6 +231,13 @@ fn a_consumer_can_publish_after_dead_letters_have_used_up_the_excess() {
     world.qos(key(1, 1), 1);
     world.consume(key(1, 1), "work", "worker");
     assert!(may_publish_bytes(&mut world, connection, "work", 5));
+    let passed = (0..100).filter(|_| may_publish(&mut world, connection, "work"));
+    // The two blocked queues have a reserve of 256 KiB each.
+    assert_eq!(passed.count(), 3);
+    review(&mut world);
+    world.ack(key(1, 1), 1);
+    review(&mut world);
+    assert!(may_publish(&mut world, connection, "work"));
 }
 
 #[test]
@@ -247,6 +254,46 @@ fn a_queue_does_not_expire_while_a_publish_waits_for_it() {
         world.tick(5000);
     }
     assert!(world.shard.view_queue(b"q").is_none());
+}
+
+#[test]
+fn during_a_block_an_abandoned_queue_expires_and_a_delay_queue_does_not() {
+    let mut world = world_with(&["other"], LOW_DISK);
+    let expires = [("x-expires", Value::I32(500))];
+    world.declare_with("abandoned", true, arguments(&expires));
+    world.declare_dead_lettering("delay", "other", &expires);
+    feed_until_held(&mut world, "other");
+    feed_until_held(&mut world, "abandoned");
+    world.tick(1000);
+    assert!(world.shard.view_queue(b"abandoned").is_none());
+    assert!(world.shard.view_queue(b"delay").is_some());
+}
+
+#[test]
+fn a_full_queue_is_blocked_below_an_earlier_peak() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(200))]));
+    world.shard.set_near_watermark(true);
+    feed(&mut world, "q", 200);
+    for _ in 0..200 {
+        world.publish("", "q", "small");
+        review(&mut world);
+    }
+    world.shard.set_pressure(LOW_DISK);
+    assert!(feed_until_held(&mut world, "q") < 70);
+}
+
+#[test]
+fn a_work_queue_resumes_once_its_consumers_have_caught_up() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("work", "dead", &[("x-message-ttl", Value::I32(10))]);
+    for _ in 0..40 {
+        feed(&mut world, "work", 1);
+        world.tick(20);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'work'"]);
+    world.consume(key(1, 1), "work", "worker");
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
 }
 
 #[test]

@@ -257,12 +257,13 @@ impl Shard {
     /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
     pub(crate) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.record_link_creator(id, cx.log);
+        let is_kept = self.keeps_for_waiting_publish(id);
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         match self.lockout.unused_since(queue) {
             // A waiting publish is tried again every second, and so renews this.
-            Some(_) if self.monitoring.take_awaited(id) => {
+            Some(_) if is_kept => {
                 queue.unused_since = cx.now + 2 * RECHECK_DELAY_MS;
             }
             // No client was refused since the queue's last use, so the queue has really expired.

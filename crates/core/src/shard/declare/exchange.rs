@@ -99,7 +99,6 @@ impl Shard {
             }
 
             self.audit_exchange_deletion(cx, key.connection, name.as_bytes());
-            self.monitoring.record_lost_route(None);
             let deleted = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
             self.record_cascading_deletion(cx, None, &deleted);
             self.monitoring.count_routing_removal();

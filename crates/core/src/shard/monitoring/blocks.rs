@@ -51,8 +51,10 @@ pub(super) struct Blocks {
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
     /// The queues with `x-expires` for which a publish has waited since their timer last ran.
     pub(super) awaited_queues: BTreeSet<QueueId>,
+    /// The queues with a dead-letter exchange that do not expire while there are blocks.
+    pub(super) kept_queues: BTreeSet<QueueId>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
-    pub(super) small_will_count: u32,
+    pub(super) small_will_count: u64,
 }
 
 #[derive(Debug)]

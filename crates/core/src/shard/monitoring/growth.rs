@@ -25,7 +25,7 @@ pub(super) struct Growth {
     /// Whether the backlog has a consumer, or messages have left it.
     pub(super) is_drained: bool,
     pub(super) is_at_limit: bool,
-    /// The largest size at that limit, and the reviews since it was reached.
+    /// The largest recent size at that limit, and the reviews since it was reached.
     peak_bytes: u64,
     reviews_since_peak: u8,
 }
@@ -104,6 +104,7 @@ impl Growth {
             self.sizes.memory.has_filled = true;
         }
         let bytes = measurement.disk_bytes + measurement.memory_bytes;
+        self.peak_bytes = self.peak_bytes.min(bytes + bytes / 8);
         if bytes > self.peak_bytes || !self.is_at_limit {
             self.peak_bytes = bytes;
             self.reviews_since_peak = 0;

@@ -6,10 +6,12 @@ use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
 use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::stall::StallCredit;
+use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
 
 /// The number of small wills that may be accepted at once for blocks that nothing else passes.
-const SMALL_WILLS_MAX: u32 = 10_000;
+const SMALL_WILLS_MAX: u64 = 10_000;
+const KEPT_QUEUES_MAX: usize = 1000;
 
 /// Why a publish must wait.
 #[derive(Clone, Debug)]
@@ -66,12 +68,46 @@ impl Shard {
         if routes.is_empty() || Measurement::of(&self.queues.by_id, id).has_consumer {
             return None;
         }
-        let route = dead_letter_route(&self.queues.by_id, id)?;
+        let route = self.routable_dead_letters(id)?;
+        // Without a fixed key the route is uncertain, so it counts only if every message will take it.
+        if route.routing_key.is_none() && self.queues.by_id.get(&id)?.settings.message_ttl.is_none()
+        {
+            return None;
+        }
         routes
             .iter()
             .filter(|(other, _)| other == route)
             .filter_map(|(_, target)| self.block_of_backlog(*target))
             .find(|block| !block.has_exemptions())
+    }
+
+    /// Returns a queue's dead-letter settings, if their exchange exists.
+    pub(super) fn routable_dead_letters(&self, id: QueueId) -> Option<&DeadLetterSettings> {
+        let route = dead_letter_route(&self.queues.by_id, id)?;
+        self.topology.exchange(route.exchange.as_bytes())?;
+        Some(route)
+    }
+
+    /// Returns whether an unused queue is kept, because a publish may be waiting for it. One whose
+    /// messages would stay expires all the same, since that may be what ends the block.
+    pub(crate) fn keeps_for_waiting_publish(&mut self, id: QueueId) -> bool {
+        let has_blocks = self.has_blocks();
+        let blocks = &mut self.monitoring.blocks;
+        let is_awaited = blocks.awaited_queues.remove(&id);
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
+        let forwards = queue.has_dead_letter_exchange();
+        if queue.index.len() > 0 && !(forwards && queue.next_expiry().is_some()) {
+            return false;
+        }
+        if !has_blocks {
+            blocks.kept_queues.clear();
+        } else if forwards && blocks.kept_queues.len() < KEPT_QUEUES_MAX {
+            // The publishes behind a waiting one are not known, and may be for a delay queue like this.
+            blocks.kept_queues.insert(id);
+        }
+        is_awaited || blocks.kept_queues.contains(&id)
     }
 
     /// Keeps queues from expiring while a publish waits for them, because it would then be dropped.
@@ -174,11 +210,14 @@ impl Shard {
                 .is_some_and(|queue| queue.pending_dead_letters.is_none())
     }
 
-    /// Returns whether one more small will is accepted, because its client may be a needed consumer.
-    pub(crate) fn try_accept_small_will(&mut self) -> bool {
+    /// Returns whether a will of the size of `added_count` small ones is accepted, because its client
+    /// may be a needed consumer.
+    pub(crate) fn try_accept_will(&mut self, added_count: u64) -> bool {
         let count = &mut self.monitoring.blocks.small_will_count;
         let is_accepted = *count < SMALL_WILLS_MAX;
-        *count += u32::from(is_accepted);
+        if is_accepted {
+            *count += added_count;
+        }
         is_accepted
     }
 

@@ -230,11 +230,8 @@ impl Shard {
             && blocks
                 .block_of(block.cause)
                 .is_some_and(|other| other.cause == block.cause)
-            && self
-                .queues
-                .by_id
-                .get(&queue)
-                .is_some_and(Queue::has_dead_letter_exchange)
+            && self.routable_dead_letters(queue).is_some()
+            && !self.queues.by_id.get(&queue).is_some_and(has_caught_up)
     }
 
     fn block_or_weigh_backlog(&mut self, id: BacklogId, known: &Weights, measured: &mut Weights) {
@@ -380,4 +377,11 @@ impl Shard {
         };
         resident.chain(dormant).sum::<u64>() + retained_bytes
     }
+}
+
+/// Whether a queue's consumers keep up, and any further dead letters of it could wait.
+fn has_caught_up(queue: &Queue) -> bool {
+    let can_wait =
+        queue.is_durable() && !queue.has_length_limit() && queue.settings.expires.is_none();
+    can_wait && queue.index.len() == 0 && queue.has_consumer_or_mqtt_client()
 }

@@ -41,7 +41,8 @@ pub(super) struct StallCredit {
     idle_reviews: u32,
     /// The reviews with unacknowledged deliveries since anything has left.
     stalled_reviews: u32,
-    /// What the backlog's consumers have published after its excess had reached the limit.
+    /// What the backlog's consumers have published after its excess had reached the limit, less what
+    /// has left it since.
     pub(super) used_reserve_bytes: u64,
 }
 
@@ -131,7 +132,9 @@ impl StallCredit {
             .shared
             .as_mut()
             .is_some_and(|shared| shared.review(bytes, remaining_bytes));
-        self.review_turns(work, remaining_bytes) || has_more
+        let returned_bytes = self.used_reserve_bytes.min(work.freed_bytes);
+        self.used_reserve_bytes -= returned_bytes;
+        self.review_turns(work, remaining_bytes) || has_more || returned_bytes > 0
     }
 
     fn review_turns(&mut self, work: Work, remaining_bytes: u64) -> bool {

@@ -83,7 +83,7 @@ impl Shard {
     }
 
     /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted for a block that
-    /// nothing passes any longer. The client of the blocked session is always accepted.
+    /// nothing passes any longer. Only the client of the blocked session may have a large one.
     pub(super) fn has_blocked_will(
         &mut self,
         connection: ConnectionId,
@@ -100,15 +100,18 @@ impl Shard {
         let Some(block) = block.filter(|block| !block.has_exemptions()) else {
             return false;
         };
-        let is_small = will.message.total_bytes() <= SMALL_WILL_BYTES;
-        let is_draining = self
+        let small_count = will.message.total_bytes().div_ceil(SMALL_WILL_BYTES);
+        let is_small = small_count <= 1;
+        let drained = self
             .sessions
             .queue_of_client(&self.queues, &open.client_id)
             .filter(|queue| queue.definition.durable && queue.index.len() > 0)
-            .is_some_and(|queue| {
-                is_small || (!block.is_quota && block.is_caused_by(queue.definition.id))
-            });
-        !(is_draining || (is_small && self.try_accept_small_will()))
+            .map(|queue| queue.definition.id);
+        if is_small && drained.is_some() {
+            return false;
+        }
+        let drains_cause = !block.is_quota && drained.is_some_and(|id| block.is_caused_by(id));
+        !((is_small || drains_cause) && self.try_accept_will(small_count))
     }
 
     /// The session does not exist yet, so the will is routed as a publish to its exchange.
