@@ -18,8 +18,9 @@ use crate::rules::Rules;
 use crate::rules::alerts::{AlertScopes, scopes_of};
 use crate::series::budget::updates_within;
 
-/// Counting leaves half of the free disk space unused, or this much if that is less.
-const KEPT_BYTES_MAX: u64 = 512 << 20;
+/// Counting may take the free disk space divided by this. The other collections and the restored
+/// server's `disk_free_limit` need the rest.
+const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// What the backup's journal says about the writer of one collection.
 #[derive(Default)]
@@ -345,7 +346,7 @@ impl<'a> History<'a> {
         disk: &OsDisk,
     ) -> Result<u64, Error> {
         let free_bytes = || disk.free_bytes().unwrap_or(u64::MAX);
-        let kept_bytes = (free_bytes() / 2).min(KEPT_BYTES_MAX);
+        let kept_bytes = free_bytes() / FREE_SPACE_DIVISOR * (FREE_SPACE_DIVISOR - 1);
         let mut previous_id = None;
         loop {
             // Expired series are deleted first, so that they do not count towards `series_max`.
