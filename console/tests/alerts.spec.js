@@ -60,7 +60,7 @@ test('alerts: the rule form previews a payload, adds an alert and keeps every op
 }) => {
   const options = {
     ...{ timezone: 'Europe/Istanbul', max_lateness_seconds: 3600, device_field: 'id', split_path: 'all' },
-    ...{ booleans: false, arrays: true, drop_repeats: true, fields: [{ name: 'c', min: 0 }, { name: '*' }] },
+    ...{ booleans: false, arrays: true, drop_repeats: true, fields: [{ name: 'c', min: -40 }, { name: '*' }] },
   };
   await broker.api('PUT', 'ingest-rules/%2F/cold', { ...RULE, ...options, alerts: [WARM] });
   const before = await broker.api('GET', 'ingest-rules/%2F/cold');

@@ -50,7 +50,7 @@ test('task 9: why are publishers blocked', async ({ page, broker, open, clicks }
     .getByRole('row', { name: /blocked/ })
     .getByRole('link', { name: 'importer' })
     .click();
-  await expect(page.getByText('is blocked until it clears')).toBeVisible();
+  await expect(page.getByText('An alarm, a large backlog or a quota blocks this publisher')).toBeVisible();
 });
 
 test('a connection leads to its channels and consumers, and closes with a reason', async ({ page, broker, open }) => {

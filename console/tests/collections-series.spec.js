@@ -240,7 +240,7 @@ test('problems with readings are counted, and their findings link to the collect
   broker,
   open,
 }) => {
-  await fill(broker, { series: true, series_max: 1 }, { 'a.a': [{ ts: START, x: 1, y: 2 }], 'a.b': 'text' });
+  await fill(broker, { series: true, series_max: 1 }, { 'a.a': [{ ts: Date.now(), x: 1, y: 2 }], 'a.b': 'text' });
   await open('#/collections');
   for (const title of ['Not JSON', 'Bad times', 'Not in series']) {
     await expect(cells(page, 'collections', title)).toHaveText(['1']);
