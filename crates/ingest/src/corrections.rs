@@ -43,6 +43,8 @@ pub(crate) struct Corrector {
     is_open: bool,
     /// The last correction that a majority has applied.
     confirmed: CorrectionId,
+    /// The growth of a SQLite file by the last correction, if this writer has applied all of it.
+    growth_bytes: Option<i64>,
 }
 
 impl Corrector {
@@ -74,7 +76,8 @@ impl Corrector {
 
     /// Continues the correction on this node for one turn.
     pub(crate) fn advance(&mut self, target: &Target<'_>) -> Result<(), Error> {
-        self.last = take_turn(target.series()?)?;
+        let series = target.series()?;
+        self.last = target.measure_growth(self.growth_bytes.as_mut(), || take_turn(series))?;
         self.publish(target);
         Ok(())
     }
@@ -108,11 +111,18 @@ impl Writer {
         })
     }
 
-    /// Whether a rebuild is running that has freed the space of complete series.
-    pub(crate) fn reuses_space(&self) -> bool {
+    /// Returns the space that a running rebuild has freed by deleting complete series. It has no
+    /// limit if the rebuild began before a restart or on another node.
+    pub(crate) fn freed_bytes(&self) -> u64 {
         let was_counted =
             |last: &Correction| last.position.counted_id() >= Some(last.position.last_id());
-        self.is_rebuilding() && self.corrector.last().is_some_and(was_counted)
+        if !self.is_rebuilding() || !self.corrector.last().is_some_and(was_counted) {
+            return 0;
+        }
+        match self.corrector.growth_bytes {
+            Some(bytes) => bytes.min(0).unsigned_abs(),
+            None => u64::MAX,
+        }
     }
 }
 
@@ -163,6 +173,7 @@ impl Ingest {
 
         // The writer reads the correction from the sink, also if storing it reports an error.
         writer.corrector.is_open = false;
+        writer.corrector.growth_bytes = self.store.is_sqlite().then_some(0);
         writer.invalidate_cursor();
         let id = correction.id;
         series.store_correction(&Run::new(correction))?;

@@ -204,15 +204,17 @@ impl SeriesWriter {
     }
 
     /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most, as far as the disk has space.
-    /// Returns whether it counted any.
+    /// Returns whether it counted any. `freed_bytes` is the space that a running rebuild has freed.
     pub(crate) fn backfill(
         &mut self,
         target: &Target<'_>,
         cursor: Cursor,
-        reuses_space: bool,
+        freed_bytes: u64,
     ) -> Result<bool, Error> {
-        self.budget.is_rebuilding =
-            reuses_space || self.state.as_ref().is_some_and(State::is_rebuilding);
+        // Lost rollups had their space before.
+        let are_lost = self.state.as_ref().is_some_and(State::is_rebuilding);
+        self.budget
+            .set_freed_bytes(if are_lost { u64::MAX } else { freed_bytes });
         let began = Instant::now();
         let is_slice = self.finishing_since.is_some() && self.uses_slices(target);
         let mut has_counted = false;

@@ -125,7 +125,7 @@ impl Writer {
             self.trim(target)?;
         }
         self.series.configure_alerts(target, cursor)?;
-        if self.series.backfill(target, cursor, self.reuses_space())? {
+        if self.series.backfill(target, cursor, self.freed_bytes())? {
             self.trim(target)?;
         }
         self.series.review_alerts(target, cursor)?;

@@ -7,7 +7,7 @@
 //!
 //! While publishers are throttled for disk space, a collection's rollups may also outgrow its documents
 //! by only a *share* of that space. Otherwise they would leave so little that ordinary backlogs are
-//! blocked. A rebuild is exempt, because it reuses the space of the rollups that it has deleted.
+//! blocked. A rebuild may also reuse the space of the rollups that it has deleted.
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
@@ -55,10 +55,22 @@ pub(super) struct DiskBudget {
     growth_bytes: Option<i64>,
     /// The used part of the share, or `None` while no share applies.
     used_share_bytes: Option<u64>,
-    pub(super) is_rebuilding: bool,
+    /// What the running rebuild has freed, and how much of that it has used again.
+    freed_bytes: u64,
+    reused_bytes: u64,
 }
 
 impl DiskBudget {
+    /// Sets the space that the running rebuild has freed, which is 0 if none is running.
+    pub(super) fn set_freed_bytes(&mut self, bytes: u64) {
+        self.freed_bytes = bytes;
+        self.reused_bytes = self.reused_bytes.min(bytes);
+    }
+
+    fn reusable_bytes(&self) -> u64 {
+        self.freed_bytes - self.reused_bytes
+    }
+
     /// Returns the limit on the updates of a transaction that stores new documents.
     pub(super) fn for_append(&mut self, target: &Target<'_>, documents: usize) -> usize {
         self.fitting_updates(target)
@@ -93,11 +105,12 @@ impl DiskBudget {
 
     fn remaining_share_bytes(&mut self, target: &Target<'_>) -> u64 {
         if target.ingest.store.is_sqlite()
-            && !self.is_rebuilding
             && let Some(headroom) = disk_headroom(&target.ingest.node, target.shard)
         {
             let share_bytes = (headroom.reserved_bytes / 3).max(SHARE_BYTES_MIN);
-            return share_bytes.saturating_sub(*self.used_share_bytes.get_or_insert(0));
+            return share_bytes
+                .saturating_sub(*self.used_share_bytes.get_or_insert(0))
+                .saturating_add(self.reusable_bytes());
         }
         self.used_share_bytes = None;
         u64::MAX
@@ -129,7 +142,8 @@ impl DiskBudget {
         target: &Target<'_>,
         change: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if self.growth_bytes.is_none() && self.used_share_bytes.is_none() {
+        let is_reusing = self.reusable_bytes() > 0 && target.ingest.store.is_sqlite();
+        if self.growth_bytes.is_none() && self.used_share_bytes.is_none() && !is_reusing {
             return change();
         }
         let mut added_bytes = 0;
@@ -137,8 +151,12 @@ impl DiskBudget {
         if let Some(growth_bytes) = &mut self.growth_bytes {
             *growth_bytes += added_bytes;
         }
+        let reused_bytes = u64::try_from(added_bytes)
+            .unwrap_or(0)
+            .min(self.reusable_bytes());
+        self.reused_bytes += reused_bytes;
         if let Some(used_bytes) = &mut self.used_share_bytes {
-            *used_bytes = used_bytes.saturating_add_signed(added_bytes);
+            *used_bytes = used_bytes.saturating_add_signed(added_bytes) - reused_bytes;
         }
         Ok(result)
     }

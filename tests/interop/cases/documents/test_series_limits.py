@@ -99,6 +99,22 @@ def test_a_rebuild_near_the_limit_needs_no_share(small_disk, until):
         assert len(own.api().get(AT, field="f1", step="1d")) == 1200
 
 
+def test_a_rebuild_with_more_fields_gets_only_a_share_beyond_what_it_freed(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    settings = ["disk_free_limit=200 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        set_rule(own, fields=[{"name": "f1"}])
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in reversed(range(1200)))))
+        until(lambda: listed(own)["count"] == 1200, limit=60)
+        until(lambda: own.api().request("GET", AT, field="f1", step="1d").status == 200, limit=60)
+        set_rule(own)
+        own.api().request("POST", REBUILD, {})
+        until(lambda: "series_paused" in findings(own), limit=120)
+        assert shutil.disk_usage(small_disk).free > 350 << 20
+
+
 def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
     with Cluster(1, ["disk_free_limit=9 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]) as cluster:
         small = cluster.new_node()
