@@ -11,7 +11,7 @@ use super::words::{format_count, format_size, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     let blocks = host.shard.block_report();
-    if let Some(quota) = blocks.quota
+    if let Some(quota) = &blocks.quota
         && (quota.is_reached || quota.used_bytes > quota.bytes_max / 5 * 4)
     {
         report.add(host.audience(), quota_finding(&host.shard.name, quota));
@@ -24,7 +24,7 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     }
 }
 
-fn quota_finding(vhost: &Name, quota: QuotaUsage) -> Finding {
+fn quota_finding(vhost: &Name, quota: &QuotaUsage) -> Finding {
     let (kind, outcome) = if quota.is_reached {
         (Kind::PublishersBlocked, "Its publishers are blocked")
     } else {
@@ -33,8 +33,23 @@ fn quota_finding(vhost: &Name, quota: QuotaUsage) -> Finding {
             "At the limit, its publishers will be blocked",
         )
     };
+    let largest = match &quota.largest {
+        Some((backlog, bytes)) if *bytes > 0 => {
+            // The finding is also shown to users who may not list MQTT clients.
+            let name = if backlog.kind == BacklogKind::Session {
+                "an MQTT session".to_owned()
+            } else {
+                backlog.describe(|name| quoted(name))
+            };
+            format!(
+                " Its largest backlog is {name}, with {}.",
+                format_size(*bytes)
+            )
+        }
+        Some(_) | None => String::new(),
+    };
     let text = format!(
-        "Virtual host {} holds {} of messages, and its limit `max-bytes` is {}. {outcome}.",
+        "Virtual host {} holds {} of messages, and its limit `max-bytes` is {}. {outcome}.{largest}",
         quoted(vhost),
         format_size(quota.used_bytes),
         format_size(quota.bytes_max)

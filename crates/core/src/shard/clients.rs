@@ -133,6 +133,8 @@ pub(crate) struct Connection {
     pub(crate) cancel_notify: bool,
     /// Whether the broker, not the client, is closing the connection; see `Shard::interrupt`.
     pub(crate) is_interrupted: bool,
+    /// When an alarm or a backlog last blocked the connection; see `Shard::set_waiting`.
+    pub(crate) waited_until: u64,
     /// The cluster node that the client is connected to.
     pub(crate) node: u64,
     /// Bytes that deliveries may still add to the connection's send buffer. Deliveries stop while

@@ -159,17 +159,6 @@ impl Monitoring {
         self.routing_removals += 1;
     }
 
-    /// Records that fewer dead letters may reach a queue from now on, or any queue if it is `None`.
-    pub(crate) fn record_lost_route(&mut self, queue: Option<QueueId>) {
-        let blocks = &mut self.blocks;
-        let is_blocked = |id| blocks.block_of(BacklogId::Queue(id)).is_some();
-        if blocks.blocked_count > 0 && queue.is_none_or(is_blocked) {
-            blocks.release_sources();
-            blocks.exhausted_routes.clear();
-            blocks.ended_count += 1;
-        }
-    }
-
     /// Records that a queue's dead letters take another route from now on.
     pub(crate) fn record_new_dead_letter_route(&mut self, queue: QueueId) {
         let id = BacklogId::Queue(queue);
@@ -193,8 +182,6 @@ impl Monitoring {
 
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
-        self.blocks.awaited_queues.remove(&id);
-        self.blocks.kept_queues.remove(&id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }

@@ -1,8 +1,8 @@
 //! Which backlogs are blocked near a limit or at the quota, and when they resume.
 
 use menzil_core::{
-    BacklogReview, Body, PendingPublish, Pressure, PublishRef, QueueBind, Rejection, Request,
-    ShardSettings, Stage, Weights,
+    BacklogReview, Body, ExchangeBind, PendingPublish, Pressure, PublishRef, QueueBind, Rejection,
+    Request, ShardSettings, Stage, Weights,
 };
 use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 
@@ -270,6 +270,42 @@ fn during_a_block_an_abandoned_queue_expires_and_a_delay_queue_does_not() {
 }
 
 #[test]
+fn a_queue_that_a_waiting_connection_renews_keeps_its_messages() {
+    for is_renewed in [true, false] {
+        let mut world = world_with(&[], Pressure::default());
+        let expires = [("x-expires", Value::I32(5000))];
+        for _ in 0..=u8::from(is_renewed) {
+            world.declare_with("q", true, arguments(&expires));
+        }
+        feed(&mut world, "q", 20);
+        let connection = key(1, 1).connection;
+        world.shard.set_waiting(world.now, connection, true);
+        for _ in 0..20 {
+            world.tick(1000);
+        }
+        world.shard.set_waiting(world.now, connection, false);
+        world.tick(4000);
+        assert_eq!(world.shard.view_queue(b"q").is_some(), is_renewed);
+        world.tick(4000);
+        assert!(world.shard.view_queue(b"q").is_none());
+    }
+}
+
+#[test]
+fn a_small_queue_is_kept_while_the_connection_that_created_it_waits() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_with("q", true, arguments(&[("x-expires", Value::I32(500))]));
+    feed(&mut world, "q", 1);
+    world
+        .shard
+        .set_waiting(world.now, key(1, 1).connection, true);
+    for _ in 0..20 {
+        world.tick(1000);
+    }
+    assert_eq!(world.drain("q").len(), 1);
+}
+
+#[test]
 fn a_full_queue_is_blocked_below_an_earlier_peak() {
     let mut world = world_with(&[], Pressure::default());
     world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(200))]));
@@ -341,6 +377,48 @@ fn a_queue_resumes_when_its_dead_letters_take_another_route() {
     world.bind("dead", "amq.fanout", "");
     feed(&mut world, "source", 1);
     assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+}
+
+#[test]
+fn an_unbind_between_exchanges_releases_a_source_only_if_it_leads_to_the_block() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.bind("dead", "amq.topic", "#");
+    let binding = |destination| ExchangeBind {
+        destination: name(destination),
+        source: name("amq.fanout"),
+        routing_key: name(""),
+        nowait: false,
+        arguments: Table::default(),
+    };
+    for destination in ["amq.topic", "amq.direct"] {
+        world.request(key(1, 1), Request::ExchangeBind(binding(destination)));
+    }
+    let settings = arguments(&[
+        ("x-max-length", Value::I32(1)),
+        ("x-dead-letter-exchange", Value::LongString(b"amq.fanout")),
+    ]);
+    world.declare_with("source", true, settings);
+    feed(&mut world, "source", 40);
+    world.request(key(1, 1), Request::ExchangeUnbind(binding("amq.direct")));
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    world.request(key(1, 1), Request::ExchangeUnbind(binding("amq.topic")));
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+}
+
+#[test]
+fn the_quota_names_its_largest_backlog() {
+    let mut world = world_with(&["large", "small"], Pressure::default());
+    feed(&mut world, "large", 3);
+    feed(&mut world, "small", 1);
+    world.shard.set_quota(Some(1));
+    let largest = |world: &mut World| {
+        review(world);
+        let (backlog, _) = world.shard.quota_usage().unwrap().largest.unwrap();
+        backlog.to_string()
+    };
+    assert_eq!(largest(&mut world), "queue 'large'");
+    take(&mut world, "large", 3);
+    assert_eq!(largest(&mut world), "queue 'small'");
 }
 
 #[test]

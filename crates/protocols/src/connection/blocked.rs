@@ -94,6 +94,7 @@ impl BlockedState {
             Self::Unblocked | Self::New => {
                 // This fails if the peer is gone, which the next check detects.
                 let _ = enable_keepalive(connection);
+                set_waiting(node, connection, true);
                 Self::Blocked { check_at_ms }
             }
             Self::Blocked { .. } if has_peer_closed(connection) => Self::PeerGone {
@@ -113,9 +114,17 @@ impl BlockedState {
             return;
         }
         node.alarms.release_held_bytes(&connection.flow);
+        set_waiting(node, connection, false);
         if let Some(socket) = connection.socket() {
             let _ = sockopt::set_socket_keepalive(socket, false);
         }
+    }
+}
+
+/// Tells the shard about a wait, so that the queues that the client needs do not expire meanwhile.
+fn set_waiting(node: &Node, connection: &ConnectionHandle, is_waiting: bool) {
+    if let Some(shard) = connection.shard() {
+        shard.batch(node).set_waiting(connection.id, is_waiting);
     }
 }
 

@@ -174,6 +174,29 @@ def test_a_publish_that_awaits_a_backend_is_blocked_until_its_route_changes(node
     mqtt.ack(rawmqtt.PUBACK, packet_id)
 
 
+@pytest.mark.parametrize("cause", ["quota", "alarm"])
+def test_a_queue_that_a_blocked_publisher_renews_does_not_expire(node, cause):
+    broker = node()
+    api, site = broker.api(), Site(broker)
+    conn = amqp(broker)
+    conn.call(1, "queue.declare", queue="renewed", durable=True)
+    conn.publish(1, "", "renewed", LARGE)
+    await_confirms(conn, 1)
+    if cause == "quota":
+        api.put(QUOTA, {"value": 10_000})
+    else:
+        api.put("watermarks", {"disk_free_limit": "1000TB"})
+    until(lambda: http_publish(api, "renewed").status == 503)
+    stored = site.length("renewed")
+    api.put("policies/%2F/expiry", {"pattern": "", "apply-to": "queues", "definition": {"expires": 5000}})
+    declare = rawamqp.encode_method("queue.declare", queue="renewed", durable=True)
+    conn.send_bytes(rawamqp.encode_frame(1, 1, declare) + conn.publish_frames(1, "", "renewed"))
+    conn.expect(0, "connection.blocked")
+    api.put("queues/%2F/unused", {"durable": True})
+    until(lambda: api.request("GET", "queues/%2F/unused").status == 404, limit=60)
+    assert site.length("renewed") == stored
+
+
 def test_blocked_publishers_leave_slots_and_can_be_closed(node):
     broker = node(connections_max=5, blocked_linger_seconds=0)
     api = broker.api()

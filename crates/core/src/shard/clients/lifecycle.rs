@@ -291,6 +291,7 @@ impl Clients {
             is_impersonator: false,
             cancel_notify,
             is_interrupted: false,
+            waited_until: 0,
             // In a cluster, the client's node is set after the connection has opened.
             node: 0,
             credit,

@@ -15,6 +15,7 @@ mod link_holds;
 mod logins;
 mod sources;
 pub(crate) mod users;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,6 +52,7 @@ pub(crate) struct Lockout {
     /// after a crash.
     pub(crate) interrupted_sessions: BTreeSet<QueueId>,
     pub(crate) users: users::QueueUsers,
+    needed: waiting::NeededQueues,
     /// The names of the queues that the defined links read.
     link_sources: Arc<BTreeSet<Name>>,
     link_holds: link_holds::LinkHolds,
@@ -257,15 +259,13 @@ impl Shard {
     /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
     pub(crate) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.record_link_creator(id, cx.log);
-        let is_kept = self.keeps_for_waiting_publish(id);
+        let needed_until = self.needed_until(cx.now, id);
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         match self.lockout.unused_since(queue) {
-            // A waiting publish is tried again every second, and so renews this.
-            Some(_) if is_kept => {
-                queue.unused_since = cx.now + 2 * RECHECK_DELAY_MS;
-            }
+            // A publisher that may need the queue was blocked after its last use.
+            Some(since) if needed_until > since => queue.unused_since = needed_until,
             // No client was refused since the queue's last use, so the queue has really expired.
             Some(since) if since == queue.unused_since => {
                 self.delete_queue(cx, id);
@@ -363,6 +363,7 @@ impl Lockout {
         self.link_holds.remove_queue(id);
         self.preserved_link_sources.remove(&id);
         self.users.remove_queue(id);
+        self.needed.remove_queue(id);
     }
 
     /// The holds that belong in a checkpoint.

@@ -205,11 +205,7 @@ impl Shard {
             return;
         }
         self.audit_unbinding(cx, key.connection, &binding);
-        self.monitoring
-            .record_lost_route(match binding.destination {
-                Destination::Queue(queue) => Some(queue),
-                Destination::Exchange(_) => None,
-            });
+        self.record_lost_route(binding.destination);
         let deleted =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
         self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &deleted);

@@ -69,6 +69,8 @@ impl Shard {
                     queue.settings.expires.is_some() && !queue.definition.auto_delete;
                 if is_deleted_by_expiry {
                     self.end_hold(key.connection, id, cx.log);
+                    let has_renewed = true;
+                    self.record_declarer(id, key.connection, has_renewed);
                 }
                 self.record_channel_user_as_reader(cx, key, id);
             }

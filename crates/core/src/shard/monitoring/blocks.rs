@@ -6,7 +6,7 @@
 //!
 //! Invariant: `blocked_count` is the number of tracked backlogs that have a block.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::QueueId;
@@ -49,10 +49,6 @@ pub(super) struct Blocks {
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
-    /// The queues with `x-expires` for which a publish has waited since their timer last ran.
-    pub(super) awaited_queues: BTreeSet<QueueId>,
-    /// The queues with a dead-letter exchange that do not expire while there are blocks.
-    pub(super) kept_queues: BTreeSet<QueueId>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
 }

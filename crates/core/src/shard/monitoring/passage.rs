@@ -1,17 +1,19 @@
 //! Describes the block that a message meets, and says who may still pass it (ADR 0022).
 
+use menzil_model::fact::Destination;
 use menzil_model::{ConnectionId, QueueId};
 
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
 use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
+use super::growth::IGNORED_GROWTH_BYTES;
 use super::stall::StallCredit;
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
 
 /// The number of small wills that may be accepted at once for blocks that nothing else passes.
 const SMALL_WILLS_MAX: u64 = 10_000;
-const KEPT_QUEUES_MAX: usize = 1000;
+const SEARCHED_DESTINATIONS_MAX: usize = 200;
 
 /// Why a publish must wait.
 #[derive(Clone, Debug)]
@@ -81,6 +83,55 @@ impl Shard {
             .find(|block| !block.has_exemptions())
     }
 
+    /// Records that a binding to this destination is about to be removed. If it can lead to a blocked
+    /// queue, fewer dead letters may reach that queue from now on.
+    pub(crate) fn record_lost_route(&mut self, destination: Destination) {
+        if self.monitoring.blocks.blocked_count > 0 && self.may_lead_to_block(destination) {
+            let blocks = &mut self.monitoring.blocks;
+            blocks.release_sources();
+            blocks.exhausted_routes.clear();
+            blocks.ended_count += 1;
+        }
+    }
+
+    /// Follows bindings and alternate exchanges. A search that reaches its limit returns true.
+    fn may_lead_to_block(&self, start: Destination) -> bool {
+        let mut found = vec![start];
+        for next in 0..SEARCHED_DESTINATIONS_MAX {
+            let exchange = match found.get(next) {
+                None => return false,
+                Some(&Destination::Exchange(id)) => id,
+                Some(&Destination::Queue(id)) => {
+                    if self
+                        .monitoring
+                        .blocks
+                        .block_of(BacklogId::Queue(id))
+                        .is_some()
+                    {
+                        return true;
+                    }
+                    continue;
+                }
+            };
+            let alternate = self
+                .topology
+                .alternate_of(exchange)
+                .and_then(|name| self.topology.exchange(name.as_bytes()))
+                .map(|alternate| Destination::Exchange(alternate.id));
+            let bindings = self.topology.ranked_bindings_from(exchange);
+            let destinations = bindings.map(|(_, binding)| binding.destination);
+            for destination in destinations
+                .chain(alternate)
+                .take(SEARCHED_DESTINATIONS_MAX)
+            {
+                if found.len() < SEARCHED_DESTINATIONS_MAX && !found.contains(&destination) {
+                    found.push(destination);
+                }
+            }
+        }
+        true
+    }
+
     /// Returns a queue's dead-letter settings, if their exchange exists.
     pub(super) fn routable_dead_letters(&self, id: QueueId) -> Option<&DeadLetterSettings> {
         let route = dead_letter_route(&self.queues.by_id, id)?;
@@ -88,39 +139,16 @@ impl Shard {
         Some(route)
     }
 
-    /// Returns whether an unused queue is kept, because a publish may be waiting for it. One whose
-    /// messages would stay expires all the same, since that may be what ends the block.
-    pub(crate) fn keeps_for_waiting_publish(&mut self, id: QueueId) -> bool {
-        let has_blocks = self.has_blocks();
-        let blocks = &mut self.monitoring.blocks;
-        let is_awaited = blocks.awaited_queues.remove(&id);
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return false;
-        };
-        let forwards = queue.has_dead_letter_exchange();
-        if queue.index.len() > 0 && !(forwards && queue.next_expiry().is_some()) {
-            return false;
+    /// Whether a queue is large enough that its deletion could end a block or an alarm.
+    pub(crate) fn takes_needed_space(&self, id: QueueId) -> bool {
+        let blocks = &self.monitoring.blocks;
+        let mut bytes_min = IGNORED_GROWTH_BYTES;
+        if let Some((quota, _)) = &blocks.quota {
+            bytes_min = bytes_min.min(quota.resume_margin_bytes());
         }
-        if !has_blocks {
-            blocks.kept_queues.clear();
-        } else if forwards && blocks.kept_queues.len() < KEPT_QUEUES_MAX {
-            // The publishes behind a waiting one are not known, and may be for a delay queue like this.
-            blocks.kept_queues.insert(id);
-        }
-        is_awaited || blocks.kept_queues.contains(&id)
-    }
-
-    /// Keeps queues from expiring while a publish waits for them, because it would then be dropped.
-    pub(crate) fn record_awaited(&mut self, targets: &[QueueId]) {
-        let queues = &self.queues.by_id;
-        let can_expire = |id: &&QueueId| {
-            queues.dormant(**id).is_none()
-                && queues
-                    .get(id)
-                    .is_some_and(|queue| queue.settings.expires.is_some())
-        };
-        let awaited = &mut self.monitoring.blocks.awaited_queues;
-        awaited.extend(targets.iter().filter(can_expire));
+        let measurement = Measurement::of(&self.queues.by_id, id);
+        measurement.message_bytes > bytes_min
+            || (!measurement.is_empty() && blocks.block_of(BacklogId::Queue(id)).is_some())
     }
 
     pub(crate) fn block_of_retained(&self) -> Option<PublishBlock> {

@@ -26,6 +26,15 @@ pub(super) struct Quota {
     counted_bytes: Map<BacklogId, u64>,
     pub(super) credit: StallCredit,
     pub(super) work: WorkQueues,
+    /// The largest backlog of the last scan.
+    pub(super) largest: SizedBacklog,
+    largest_in_scan: SizedBacklog,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SizedBacklog {
+    pub(super) bytes: u64,
+    pub(super) id: BacklogId,
 }
 
 impl Quota {
@@ -38,6 +47,8 @@ impl Quota {
             counted_bytes: Map::default(),
             credit: StallCredit::default(),
             work: WorkQueues::default(),
+            largest: SizedBacklog::default(),
+            largest_in_scan: SizedBacklog::default(),
         }
     }
 
@@ -72,10 +83,19 @@ impl Quota {
         self.is_reached |= self.used_bytes >= self.bytes_max;
     }
 
-    /// Takes the result of a scan. A block ends only 5 % below the limit.
+    pub(super) fn observe_largest(&mut self, backlog: SizedBacklog) {
+        self.largest_in_scan = self.largest_in_scan.max(backlog);
+    }
+
+    /// A block ends only this far below the limit.
+    pub(super) fn resume_margin_bytes(&self) -> u64 {
+        self.bytes_max / 20
+    }
+
+    /// Takes the result of a scan.
     pub(super) fn set_used_bytes(&mut self, used_bytes: u64) {
         let margin = if self.is_reached {
-            self.bytes_max / 20
+            self.resume_margin_bytes()
         } else {
             0
         };
@@ -91,5 +111,6 @@ impl Quota {
             self.work = WorkQueues::default();
         }
         self.counted_bytes = Map::default();
+        self.largest = std::mem::take(&mut self.largest_in_scan);
     }
 }

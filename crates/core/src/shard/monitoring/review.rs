@@ -7,7 +7,7 @@ use menzil_model::QueueId;
 use super::backlog::{BacklogId, BacklogName, Measurement, message_bytes};
 use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
-use super::quota::Quota;
+use super::quota::{Quota, SizedBacklog};
 use crate::queue::{Queue, QueueRole};
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
@@ -43,7 +43,7 @@ pub struct BacklogReview {
 }
 
 /// The state of the virtual host limit `max-bytes`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaUsage {
     /// The size of the stored messages.
     pub used_bytes: u64,
@@ -51,6 +51,8 @@ pub struct QuotaUsage {
     pub bytes_max: u64,
     /// Whether the limit blocks publishers.
     pub is_reached: bool,
+    /// The largest backlog, and the size of its messages.
+    pub largest: Option<(BacklogName, u64)>,
 }
 
 impl Shard {
@@ -298,11 +300,11 @@ impl Shard {
     #[doc(hidden)]
     pub fn set_quota(&mut self, bytes_max: Option<u64>) {
         let previous = self.quota_usage();
-        if previous.map(|usage| usage.bytes_max) == bytes_max {
+        if previous.as_ref().map(|usage| usage.bytes_max) == bytes_max {
             return;
         }
         // Until the next scan, the first slice is a lower bound. For most shards it is exact.
-        let used_bytes = self.message_bytes_from(0);
+        let (used_bytes, _) = self.measure_slice(0);
         let blocks = &mut self.monitoring.blocks;
         blocks.quota = bytes_max.map(|max| {
             let reason = format!("the virtual host has reached its max-bytes limit of {max} bytes");
@@ -316,7 +318,10 @@ impl Shard {
     #[doc(hidden)]
     pub fn quota_usage(&self) -> Option<QuotaUsage> {
         let (quota, _) = self.monitoring.blocks.quota.as_ref()?;
+        let largest = quota.largest;
         Some(QuotaUsage {
+            largest: BacklogName::of(&self.queues.by_id, largest.id)
+                .map(|name| (name, largest.bytes)),
             used_bytes: quota.used_bytes,
             bytes_max: quota.bytes_max,
             is_reached: quota.is_reached,
@@ -327,9 +332,14 @@ impl Shard {
     /// whether there are more slots. After the last, the sum is compared with the quota.
     #[doc(hidden)]
     pub fn review_quota(&mut self, start: usize, sum_bytes: &mut u64) -> bool {
+        if self.monitoring.blocks.quota.is_none() {
+            return false;
+        }
+        let (slice_bytes, largest) = self.measure_slice(start);
         let Some((quota, _)) = &mut self.monitoring.blocks.quota else {
             return false;
         };
+        quota.observe_largest(largest);
         if quota.is_reached {
             let slice = self.queues.by_id.values_in_slots(start, QUEUES_PER_SCAN);
             for queue in slice.into_iter().flatten() {
@@ -338,7 +348,7 @@ impl Shard {
                     .observe(queue.definition.id, &Measurement::of_queue(queue));
             }
         }
-        *sum_bytes += self.message_bytes_from(start);
+        *sum_bytes += slice_bytes;
         if start + QUEUES_PER_SCAN < self.queues.by_id.slot_count() {
             return true;
         }
@@ -359,23 +369,26 @@ impl Shard {
         false
     }
 
-    /// Returns the size of the messages in one slice of slots. The first includes retained messages.
-    fn message_bytes_from(&self, start: usize) -> u64 {
+    /// Returns the size of the messages in one slice of slots, and the largest backlog among them.
+    /// The first slice includes retained messages.
+    fn measure_slice(&self, start: usize) -> (u64, SizedBacklog) {
         let queues = &self.queues.by_id;
         let resident = queues
             .values_in_slots(start, QUEUES_PER_SCAN)
             .into_iter()
             .flatten()
-            .map(message_bytes);
+            .map(|queue| (message_bytes(queue), BacklogId::Queue(queue.definition.id)));
         let dormant = queues
             .dormant_in_slots(start, QUEUES_PER_SCAN)
-            .map(|session| session.backlog().total_bytes);
-        let retained_bytes = if start == 0 {
-            self.sessions.retained_bytes
-        } else {
-            0
-        };
-        resident.chain(dormant).sum::<u64>() + retained_bytes
+            .map(|session| (session.backlog().total_bytes, BacklogId::Queue(session.id)));
+        let retained = (start == 0).then_some((self.sessions.retained_bytes, BacklogId::Retained));
+        let mut sum_bytes = 0;
+        let mut largest = SizedBacklog::default();
+        for (bytes, id) in resident.chain(dormant).chain(retained) {
+            sum_bytes += bytes;
+            largest = largest.max(SizedBacklog { bytes, id });
+        }
+        (sum_bytes, largest)
     }
 }
 

@@ -114,6 +114,13 @@ impl Batch<'_> {
         self.state.shard.find_publish_block(connection, pending)
     }
 
+    /// See [`Shard::set_waiting`].
+    pub fn set_waiting(&mut self, connection: ConnectionId, is_waiting: bool) {
+        self.state
+            .shard
+            .set_waiting(self.now_ms, connection, is_waiting);
+    }
+
     /// Returns whether a publish may pass its block; see [`Shard::try_pass_block`].
     pub fn try_pass_block(
         &mut self,
