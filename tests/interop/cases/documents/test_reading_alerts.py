@@ -632,6 +632,20 @@ def test_deleted_readings_and_series_leave_no_alert(node, sink):
     until(lambda: excursions(api, topic="cold/c")[0][2])
 
 
+def test_deleting_error_values_in_range_joins_the_excursions_around_them(node, sink):
+    own = start(node, sink)
+    api = own.api()
+    error = -127
+    send(own, by_minute("a", [9, 12, error, 10, error, error, 9, 9, 4]) + by_minute("b", [9, 10, error, 4])
+         + by_minute("c", [9, 10, error]) + by_minute("d", [9, error, 10, 4]))
+    assert [topic for topic, *_ in excursions(api)] == ["cold/a", "cold/a", "cold/b", "cold/c"]
+    correct(api, DELETE, {"filter": {"celsius": error}})
+    joined = [["cold/a", at(0), at(40), 12], ["cold/b", at(0), at(15), 10], ["cold/c", at(0), None, 10],
+              ["cold/d", at(0), at(15), 10]]
+    until(lambda: excursions(api) == joined)
+    until(lambda: f"{COLLECTION}:warm:cold/c" in listed(api))
+
+
 def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):
     own = start(node)
     send(own, by_minute("a", [9, 10, 4, 9, 12]))
