@@ -1,0 +1,267 @@
+//! How dead letters and delayed messages meet a blocked backlog.
+
+use menzil_core::{Body, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request};
+use menzil_model::{DeliveryTag, Properties, Table, Value};
+
+use super::{KIB, LOW_DISK, blocked, feed, may_publish, may_publish_bytes, review, world_with};
+use crate::delays::delayed;
+use crate::support::{World, arguments, key, name};
+
+#[test]
+fn a_queue_that_keeps_dead_lettering_into_a_blocked_one_is_blocked_with_it() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 22);
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+    feed(&mut world, "source", 16);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    let purge = Request::QueuePurge {
+        queue: name("dead"),
+        nowait: false,
+    };
+    world.request(key(1, 1), purge);
+    assert!(blocked(&mut world).is_empty());
+}
+
+#[test]
+fn many_queues_that_dead_letter_into_a_blocked_one_share_its_excess() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    let names: Vec<_> = (0..50).map(|number| format!("source-{number}")).collect();
+    for name in &names {
+        world.declare_dead_lettering(name, "dead", &[("x-max-length", Value::I32(1))]);
+    }
+    let mut count = 0;
+    for name in names.iter().cycle().take(2000) {
+        if may_publish(&mut world, key(1, 1).connection, name) {
+            feed(&mut world, name, 1);
+            count += 1;
+        }
+    }
+    // Each source holds one message. The others are the weight, the excess and the last dead letter.
+    assert_eq!(count, 50 + 16 + 96 + 1);
+    world.declare_dead_lettering("new", "dead", &[]);
+    assert!(!may_publish(&mut world, key(1, 1).connection, "new"));
+}
+
+#[test]
+fn a_consumer_can_publish_after_dead_letters_have_used_up_the_excess() {
+    let mut world = world_with(&["work"], LOW_DISK);
+    world.declare_dead_lettering("source", "work", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 200);
+    let connection = key(1, 1).connection;
+    assert!(!may_publish_bytes(&mut world, connection, "work", 5));
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "work", "worker");
+    assert!(may_publish_bytes(&mut world, connection, "work", 5));
+    let passed = (0..100).filter(|_| may_publish(&mut world, connection, "work"));
+    // The two blocked queues have a reserve of 256 KiB each.
+    assert_eq!(passed.count(), 3);
+    review(&mut world);
+    world.ack(key(1, 1), 1);
+    review(&mut world);
+    assert!(may_publish(&mut world, connection, "work"));
+}
+
+#[test]
+fn a_work_queue_resumes_once_its_consumers_have_caught_up() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("work", "dead", &[("x-message-ttl", Value::I32(10))]);
+    for _ in 0..40 {
+        feed(&mut world, "work", 1);
+        world.tick(20);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'work'"]);
+    world.consume(key(1, 1), "work", "worker");
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+}
+
+#[test]
+fn a_queue_resumes_when_its_dead_letters_take_another_route() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.bind("dead", "amq.fanout", "");
+    let settings = arguments(&[
+        ("x-max-length", Value::I32(1)),
+        ("x-dead-letter-exchange", Value::LongString(b"amq.fanout")),
+    ]);
+    world.declare_with("source", true, settings);
+    feed(&mut world, "source", 40);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    let binding = QueueBind {
+        queue: name("dead"),
+        exchange: name("amq.fanout"),
+        routing_key: name(""),
+        arguments: Table::default(),
+        nowait: false,
+    };
+    world.declare("unrelated");
+    world.bind("unrelated", "amq.fanout", "");
+    let unrelated = QueueBind {
+        queue: name("unrelated"),
+        ..binding.clone()
+    };
+    world.request(key(1, 1), Request::QueueUnbind(unrelated));
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    world.request(key(1, 1), Request::QueueUnbind(binding));
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+    world.bind("dead", "amq.fanout", "");
+    feed(&mut world, "source", 1);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+}
+
+#[test]
+fn an_unbind_between_exchanges_releases_a_source_only_if_it_leads_to_the_block() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.bind("dead", "amq.topic", "#");
+    let binding = |destination| ExchangeBind {
+        destination: name(destination),
+        source: name("amq.fanout"),
+        routing_key: name(""),
+        nowait: false,
+        arguments: Table::default(),
+    };
+    for destination in ["amq.topic", "amq.direct"] {
+        world.request(key(1, 1), Request::ExchangeBind(binding(destination)));
+    }
+    let settings = arguments(&[
+        ("x-max-length", Value::I32(1)),
+        ("x-dead-letter-exchange", Value::LongString(b"amq.fanout")),
+    ]);
+    world.declare_with("source", true, settings);
+    feed(&mut world, "source", 40);
+    world.request(key(1, 1), Request::ExchangeUnbind(binding("amq.direct")));
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    world.request(key(1, 1), Request::ExchangeUnbind(binding("amq.topic")));
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+}
+
+#[test]
+fn only_the_delayed_messages_for_a_blocked_queue_wait() {
+    let mut world = world_with(&["due", "other"], LOW_DISK);
+    delayed(&mut world, "direct");
+    world.bind("due", "x", "due");
+    world.bind("other", "x", "other");
+    let headers = arguments(&[("x-delay", Value::I32(10))]);
+    for _ in 0..40 {
+        world.publish_delayed("x", "due", &headers, &"x".repeat(64 * KIB), false);
+        world.tick(20);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'due'"]);
+    let mut properties = Vec::new();
+    Properties {
+        headers: Some(headers.as_bytes()),
+        ..Properties::default()
+    }
+    .write(&mut properties);
+    for (routing_key, must_wait) in [("due", true), ("other", false)] {
+        let publish = PublishRef {
+            exchange: b"x",
+            routing_key: routing_key.as_bytes(),
+            mandatory: false,
+            properties: &properties,
+            body: Body::Whole(&[]),
+        };
+        let block = world
+            .shard
+            .find_publish_block(key(1, 1).connection, (&publish).into());
+        assert_eq!(block.is_some(), must_wait, "{routing_key}");
+    }
+}
+
+#[test]
+fn delayed_messages_that_are_due_ever_earlier_leave_memory() {
+    let mut world = world_with(&[], Pressure::default());
+    delayed(&mut world, "fanout");
+    for milliseconds in (60_000..60_050).rev() {
+        let headers = arguments(&[("x-delay", Value::I32(milliseconds))]);
+        world.publish_delayed("x", "", &headers, &"x".repeat(64 * KIB), false);
+    }
+    assert_eq!(world.shard.content_bytes() / (64 << 10), 1);
+}
+
+#[test]
+fn waiting_dead_letters_survive_the_removal_of_their_policy() {
+    let mut world = world_with(&["source", "dead"], Pressure::default());
+    let ttl = ("message-ttl", Value::I64(1000));
+    let exchange = ("dead-letter-exchange", Value::LongString(b""));
+    let routing_key = ("dead-letter-routing-key", Value::LongString(b"dead"));
+    world.set("p", "source", &[ttl, exchange, routing_key]);
+    feed(&mut world, "source", 200);
+    world.shard.set_pressure(LOW_DISK);
+    let settle = |world: &mut World| {
+        for _ in 0..50 {
+            world.tick(1000);
+        }
+        world.drain("dead").len()
+    };
+    for _ in 0..50 {
+        world.tick(1000);
+    }
+    world.set("p", "source", &[ttl]);
+    let moved_count = settle(&mut world);
+    assert!(moved_count < 100);
+    world.restart_from_checkpoint();
+    feed(&mut world, "source", 1);
+    assert_eq!(settle(&mut world), 0);
+    world.set("p", "source", &[ttl, exchange, routing_key]);
+    assert_eq!(settle(&mut world), 200 - moved_count);
+}
+
+#[test]
+fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
+    for can_expire in [false, true] {
+        let mut world = world_with(&["dead"], Pressure::default());
+        let mut limits = vec![("x-message-ttl", Value::I32(1000))];
+        if can_expire {
+            limits.push(("x-expires", Value::I32(600_000)));
+        }
+        world.declare_dead_lettering("source", "dead", &limits);
+        let bodies: Vec<_> = (0..200)
+            .map(|number| format!("{number:4}").repeat(16 * KIB))
+            .collect();
+        for body in &bodies {
+            world.publish("", "source", body);
+        }
+        world.shard.set_pressure(LOW_DISK);
+        let settle = |world: &mut World| {
+            for _ in 0..50 {
+                world.tick(1000);
+                review(world);
+            }
+            world.drain("dead")
+        };
+        let mut received = settle(&mut world);
+        assert_eq!(received.len() < 100, !can_expire, "{}", received.len());
+        world.shard.set_pressure(Pressure::default());
+        received.extend(settle(&mut world));
+        assert!(received == bodies, "{} dead letters", received.len());
+    }
+}
+
+#[test]
+fn a_work_queue_and_its_retry_queue_do_not_wait_for_each_other() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_dead_lettering("work", "retry", &[]);
+    world.declare_dead_lettering("retry", "work", &[("x-message-ttl", Value::I32(1000))]);
+    feed(&mut world, "work", 300);
+    world.shard.set_pressure(LOW_DISK);
+    world.consume(key(1, 1), "work", "worker");
+    for tag in 1..=300 {
+        let reject = Request::Reject {
+            delivery_tag: DeliveryTag(tag),
+            multiple: false,
+            requeue: false,
+            method: Rejection::Reject,
+        };
+        world.request(key(1, 1), reject);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'retry'", "queue 'work'"]);
+    let mut last_tag = 300;
+    for _ in 0..100 {
+        review(&mut world);
+        for _delivery in world.tick(1000) {
+            last_tag += 1;
+            world.ack(key(1, 1), last_tag);
+        }
+    }
+    assert_eq!(last_tag, 600);
+}

@@ -1,0 +1,219 @@
+//! Which publishes of consumers and workers pass a block, and how they are throttled.
+
+use menzil_core::{Pressure, Request, Stage};
+use menzil_model::{ConnectionId, Value};
+
+use super::{
+    LOW_DISK, feed, feed_until_held, may_publish, may_publish_bytes, review, take, world_with,
+};
+use crate::support::{World, key, name};
+
+/// Returns how many times its size the next publish is charged.
+fn charge_factor(world: &mut World, queue: &str) -> u64 {
+    world.shard.take_growth_bytes();
+    feed(world, queue, 1);
+    world.shard.take_growth_bytes() / (64 << 10)
+}
+
+#[test]
+fn publishes_that_pass_a_block_are_throttled_more_as_the_backlog_grows() {
+    let mut world = world_with(&["flood", "other"], LOW_DISK);
+    feed(&mut world, "flood", 20);
+    for factor in [1, 2, 4] {
+        assert_eq!(charge_factor(&mut world, "flood"), factor);
+        feed(&mut world, "flood", 31);
+    }
+    assert_eq!(charge_factor(&mut world, "other"), 0);
+    let purge = Request::QueuePurge {
+        queue: name("flood"),
+        nowait: false,
+    };
+    world.request(key(1, 1), purge);
+    assert_eq!(charge_factor(&mut world, "flood"), 1);
+}
+
+#[test]
+fn a_burst_in_front_of_missing_acknowledgements_is_read_at_the_full_rate() {
+    let mut world = world_with(&["q"], LOW_DISK);
+    feed(&mut world, "q", 200);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "q", "worker");
+    for _ in 0..30 {
+        review(&mut world);
+    }
+    assert_eq!(charge_factor(&mut world, "q"), 1);
+    world.ack(key(1, 1), 1);
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "q"), 32);
+}
+
+#[test]
+fn only_growth_after_a_quota_was_lowered_reduces_the_rate() {
+    let mut world = world_with(&["flood"], Pressure::default());
+    feed(&mut world, "flood", 100);
+    world.shard.set_quota(Some(1));
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "flood"), 1);
+    feed(&mut world, "flood", 70);
+    review(&mut world);
+    assert_eq!(charge_factor(&mut world, "flood"), 4);
+}
+
+#[test]
+fn a_get_lets_a_limited_number_of_publishes_pass_a_block() {
+    let mut world = world_with(&["q"], LOW_DISK);
+    feed_until_held(&mut world, "q");
+    let connection = key(1, 1).connection;
+    for _ in 0..2 {
+        take(&mut world, "q", 1);
+        let passed = (0..1000).filter(|_| may_publish(&mut world, connection, "q"));
+        assert_eq!(passed.count(), 100);
+    }
+}
+
+#[test]
+fn fewer_consumers_pass_a_block_as_the_backlog_grows() {
+    let mut world = world_with(&["flood", "commands"], LOW_DISK);
+    feed_until_held(&mut world, "flood");
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "commands", "idle");
+    assert_eq!(feed_until_held(&mut world, "flood"), 32);
+    feed(&mut world, "commands", 1);
+    assert_eq!(feed_until_held(&mut world, "flood"), 32);
+    world.consume(key(1, 1), "flood", "draining");
+    let reserve_count = 7;
+    assert_eq!(feed_until_held(&mut world, "flood"), 32 + reserve_count);
+}
+
+#[test]
+fn the_consumers_of_blocked_backlogs_share_two_thirds_of_the_headroom() {
+    let disk = Stage::Blocking {
+        headroom_bytes: 90 << 20,
+    };
+    for (names, excess_mib) in [(&["a"][..], 48 + 2), (&["a", "b", "c"][..], 20 + 1)] {
+        let mut world = world_with(names, Pressure { disk, ..LOW_DISK });
+        for name in names {
+            feed_until_held(&mut world, name);
+        }
+        world.qos(key(1, 1), 1);
+        world.consume(key(1, 1), "a", "draining");
+        assert_eq!((feed_until_held(&mut world, "a") + 8) / 16, excess_mib);
+    }
+}
+
+#[test]
+fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
+    for quota in [None, Some(4 << 20)] {
+        let pressure = quota.map_or(LOW_DISK, |_| Pressure::default());
+        let mut world = world_with(&["tasks"], pressure);
+        world.shard.set_quota(quota);
+        feed_until_held(&mut world, "tasks");
+        let flood = ConnectionId(8);
+        let worker = ConnectionId(9);
+        for _ in 0..100 {
+            review(&mut world);
+            assert!(
+                !may_publish(&mut world, flood, "tasks"),
+                "no consumer waits"
+            );
+        }
+
+        world.qos(key(1, 1), 1);
+        world.consume(key(1, 1), "tasks", "worker");
+        let mut flooded_count = 0;
+        let mut finished_count = 0;
+        for _ in 0..300 {
+            review(&mut world);
+            while may_publish(&mut world, flood, "tasks") {
+                feed(&mut world, "tasks", 1);
+                flooded_count += 1;
+            }
+            if may_publish(&mut world, worker, "tasks") {
+                feed(&mut world, "tasks", 1);
+                take(&mut world, "tasks", 1);
+                finished_count += 1;
+            }
+        }
+        assert_eq!(flooded_count, 1, "{quota:?}");
+        assert!(finished_count > 200, "{quota:?}: {finished_count}");
+    }
+}
+
+#[test]
+fn a_slow_worker_keeps_its_turn_while_another_queue_is_consumed() {
+    let mut world = world_with(&["tasks", "results", "mail"], Pressure::default());
+    world.publish_each("mail", &["x"; 600]);
+    world.shard.set_quota(Some(32 << 20));
+    feed_until_held(&mut world, "tasks");
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    world.consume(key(1, 1), "mail", "mailer");
+    let mut flooded_count = 0;
+    let mut finished_count = 0;
+    let mut busy_until = 0;
+    for time in 0..500 {
+        take(&mut world, "mail", 1);
+        review(&mut world);
+        while may_publish(&mut world, ConnectionId(8), "tasks") {
+            feed(&mut world, "tasks", 1);
+            flooded_count += 1;
+        }
+        if time >= busy_until && may_publish(&mut world, ConnectionId(9), "results") {
+            take(&mut world, "tasks", 1);
+            finished_count += 1;
+            busy_until = time + 40;
+        }
+    }
+    assert_eq!(finished_count, 12);
+    assert!(flooded_count <= 3, "{flooded_count}");
+}
+
+#[test]
+fn workers_that_connect_for_each_job_continue_beside_a_slow_consumer() {
+    let mut world = world_with(&["tasks"], Pressure::default());
+    feed(&mut world, "tasks", 600);
+    world.shard.set_quota(Some(16 << 20));
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    let mut flooded_count = 0;
+    let mut finished_count = 0;
+    for time in 0..200 {
+        take(&mut world, "tasks", usize::from(time % 20 == 0));
+        review(&mut world);
+        while may_publish(&mut world, ConnectionId(8), "tasks") {
+            feed(&mut world, "tasks", 1);
+            flooded_count += 1;
+        }
+        if may_publish_bytes(&mut world, ConnectionId(9 + time), "tasks", 200) {
+            take(&mut world, "tasks", 1);
+            finished_count += 1;
+        }
+    }
+    assert_eq!(finished_count, 160);
+    assert!(flooded_count < 40, "{flooded_count}");
+}
+
+#[test]
+fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
+    let mut world = world_with(&["tasks", "results"], Pressure::default());
+    world.shard.set_quota(Some(8 << 20));
+    feed_until_held(&mut world, "tasks");
+    world.qos(key(1, 1), 1);
+    let is_spared = |world: &mut World| {
+        review(world);
+        may_publish(world, ConnectionId(9), "results")
+    };
+    world.consume(key(1, 1), "results", "reader");
+    assert!(!is_spared(&mut world));
+    world.consume(key(1, 1), "tasks", "worker");
+    assert!(is_spared(&mut world));
+    assert!(!may_publish(&mut world, ConnectionId(9), "tasks"));
+    feed(&mut world, "results", 4);
+    assert!(!is_spared(&mut world));
+    world.set("p", "results", &[("max-length", Value::I64(3))]);
+    assert!(is_spared(&mut world), "a full queue takes no more space");
+    let exchange = ("dead-letter-exchange", Value::LongString(b"amq.fanout"));
+    world.set("p", "results", &[("max-length", Value::I64(4)), exchange]);
+    feed(&mut world, "results", 1);
+    assert!(!is_spared(&mut world), "its dead letters do");
+}
