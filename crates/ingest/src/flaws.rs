@@ -113,8 +113,9 @@ impl Flaws {
     /// Looks for skipped values and wrong clocks in documents that have just been made.
     pub(crate) fn examine(&mut self, rules: &Rules, rows: &[Row]) {
         if rules.has_series() {
+            let alert_fields = rules.alert_fields();
             let rules = rules.reading_rules();
-            self.skips.observe(&rules, rows);
+            self.skips.observe(&rules, &alert_fields, rows);
             if rules.has_time_fields() {
                 self.clocks.observe(&rules, rows);
             }

@@ -59,7 +59,7 @@ impl Preview {
         }
 
         let reading_rules = rules.reading_rules();
-        preview.add_notes(&reading_rules, &rows);
+        preview.add_notes(&rules, &rows);
         for row in rows {
             preview.add_readings(&reading_rules, &row);
             preview
@@ -102,14 +102,14 @@ impl Preview {
             }));
     }
 
-    fn add_notes(&mut self, rules: &ReadingRules, rows: &[Row]) {
+    fn add_notes(&mut self, rules: &Rules, rows: &[Row]) {
         let is_ahead =
             |row: &Row| device_time(row) > Some((row.received_at + TOLERANCE_MS).cast_signed());
         if rows.iter().any(is_ahead) {
             self.note("The device's time is in the future. If it is a local time, set `timezone`.");
         }
         let mut skipped = Skips::default();
-        skipped.observe(rules, rows);
+        skipped.observe(&rules.reading_rules(), &rules.alert_fields(), rows);
         for (skip, examples) in skipped.recent() {
             let (what, fix) = skips::describe(skip);
             let fields: Vec<_> = examples

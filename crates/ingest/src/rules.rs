@@ -7,6 +7,7 @@
 pub(crate) mod alerts;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use menzil_base::config::IngestRule;
 use menzil_base::json_table::value_to_json;
@@ -180,6 +181,14 @@ impl Rules {
     /// Returns the rules in the order of their precedence.
     pub fn iter(&self) -> impl Iterator<Item = &IngestRule> {
         self.rules.iter().map(|rule| &rule.config)
+    }
+
+    /// Returns the fields that the rules' alerts name.
+    pub(crate) fn alert_fields(&self) -> BTreeSet<&str> {
+        self.iter()
+            .flat_map(|rule| rule.alerts.iter().flatten())
+            .filter_map(|alert| alert.field.as_deref())
+            .collect()
     }
 
     /// Whether any rule turns series on.

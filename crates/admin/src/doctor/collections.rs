@@ -30,27 +30,20 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
             delayed.insert(name);
         }
     }
-    let mut errors = BTreeSet::new();
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
-        // Collections share a sink, so the same error need not be reported for each of them.
-        let is_new_error = match &backlog.error {
-            Some(error) => errors.insert(error.clone()),
-            None => false,
-        };
         let is_half_full = backlog
             .messages_max
             .is_some_and(|max| 2 * backlog.messages > max);
-        // A small backlog can fill up between two writes of a healthy sink, so it is reported only
-        // together with an error.
-        let is_behind =
-            is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
+        // A small backlog can fill up between two writes of a healthy sink.
+        let is_behind = is_half_full && backlog.messages >= MESSAGES_MIN;
         if backlog.error.is_none() && delayed.contains(&backlog.collection) {
             report.add(
                 host.audience(),
                 correction_finding(&backlog).serious_if(is_half_full),
             );
-        } else if is_new_error || is_behind {
+        } else if backlog.error.is_some() || is_behind {
+            // Each collection has its own finding, because silences and permissions apply to it alone.
             report.add(
                 host.audience(),
                 describe(&backlog, &host.shard.name).serious_if(is_half_full),

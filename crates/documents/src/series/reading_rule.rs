@@ -138,7 +138,7 @@ impl ReadingRule {
     }
 
     /// Whether the rule lets a field have series.
-    pub(super) fn selects(&self, path: &str) -> bool {
+    pub fn selects(&self, path: &str) -> bool {
         self.fields.is_empty() || self.range_of(path).is_some()
     }
 

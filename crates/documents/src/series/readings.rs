@@ -85,6 +85,8 @@ pub enum Skip {
     NoDevice,
     /// A field seems to name the devices that share a topic. Only several documents can show this.
     SharedTopic,
+    /// The field of an alert has a text that is no number, or is spelled in another case.
+    AlertField,
 }
 
 /// Calls `each` with the path and value of every reading, and returns their time. That time is

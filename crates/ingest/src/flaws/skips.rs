@@ -1,6 +1,6 @@
 //! Finds the values that a collection's series lack, in a sample of its new documents.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Instant;
 
 use menzil_documents::document::Row;
@@ -58,7 +58,12 @@ impl Skips {
         })
     }
 
-    pub(crate) fn observe(&mut self, rules: &ReadingRules, rows: &[Row]) {
+    pub(crate) fn observe(
+        &mut self,
+        rules: &ReadingRules,
+        alert_fields: &BTreeSet<&str>,
+        rows: &[Row],
+    ) {
         let step = rows.len().div_ceil(SAMPLE_ROWS_MAX).max(1);
         // The start varies, because a fleet may send in the same order each time.
         let received_at = rows.first().map_or(0, |row| row.received_at);
@@ -68,9 +73,33 @@ impl Skips {
             let reader = rules.reader(row);
             let topic = reader.topic();
             let mut has_readings = false;
-            reader.explain(&mut |_, _| has_readings = true, &mut |field, skip| {
-                self.add(skip, field, &topic);
-            });
+            let mut unread = alert_fields.clone();
+            let mut explained = Vec::new();
+            let mut misspelled = None;
+            reader.explain(
+                &mut |field, _| {
+                    has_readings = true;
+                    if !unread.remove(field)
+                        && unread.iter().any(|own| own.eq_ignore_ascii_case(field))
+                    {
+                        misspelled = Some(field.to_owned());
+                    }
+                },
+                &mut |field, skip| {
+                    explained.extend(alert_fields.get(field));
+                    self.add(skip, field, &topic);
+                },
+            );
+            for field in unread
+                .into_iter()
+                .filter(|field| !explained.contains(&field))
+            {
+                if let Some(other) = misspelled.take_if(|other| other.eq_ignore_ascii_case(field)) {
+                    self.add(Skip::AlertField, &other, &topic);
+                } else if reader.rule().selects(field) && reader.text_at(field).is_some() {
+                    self.add(Skip::AlertField, field, &topic);
+                }
+            }
             if has_readings && reader.rule().device_field.is_none() {
                 self.look_for_devices(&reader, row);
             }
@@ -160,6 +189,11 @@ pub fn describe(skip: Skip) -> (&'static str, &'static str) {
         Skip::NoDevice => (
             "the device of readings that lack its name",
             "Correct `device_field`, or give these messages a rule of their own.",
+        ),
+        Skip::AlertField => (
+            "an alert's field that is no number or is spelled differently",
+            "Alerts cannot see these values. Make the device send a number under the alert's \
+             `field`, or add an alert for the other spelling.",
         ),
         Skip::SharedTopic => (
             "the names of devices that share a topic",

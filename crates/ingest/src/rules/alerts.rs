@@ -244,7 +244,14 @@ impl Rule {
 
     fn field_options(&self, field: &str) -> Option<BTreeSet<String>> {
         let options = self.reading_rule().options_for(field)?;
-        Some(options.into_iter().chain([self.splitting()]).collect())
+        // Another time zone moves the device's times, which must not count toward `for_seconds`.
+        let zone = json!({ "timezone": self.config.timezone }).to_string();
+        Some(
+            options
+                .into_iter()
+                .chain([self.splitting(), zone])
+                .collect(),
+        )
     }
 
     fn splitting(&self) -> String {

@@ -88,6 +88,8 @@ def test_repeats_from_a_stopped_clock_start_and_end_alerts(node, sink, receiver)
     report_until(own, receiver, 12, ("warm:cold/a", "firing"), ("dead:cold/a", "resolved"))
     report_until(own, receiver, 4, ("warm:cold/a", "resolved"))
     assert [one["count"] for one in own.api().get(AT, field="celsius", step="1d")] == [2]
+    [warm] = [one for one in own.api().get(f"{AT}/excursions")["excursions"] if one["alert"] == "warm"]
+    assert warm["approximate"] and warm["end"] - warm["start"] >= 1000
 
 
 def test_a_repeat_brings_back_a_deleted_series_and_its_alert(node, sink):
@@ -741,6 +743,35 @@ def test_an_alert_on_a_field_that_never_appears_is_a_finding(node):
     assert "celcius" in until(texts)[0]
     own.api().put("ingest-rules/%2F/readings", RULE)
     until(lambda: not texts())
+
+
+def test_a_device_that_sends_no_number_in_the_field_of_an_alert_is_named(node):
+    own = start(node, text_numbers=True)
+    payloads = {"good": {"celsius": "4.2"}, "door": {"open": 1}, "comma": {"celsius": "14,2"}, "case": {"Celsius": 14}}
+    send(own, [(f"cold/{name}", json.dumps({"ts": now()} | fields).encode()) for name, fields in payloads.items()])
+    [text] = until(lambda: [one["text"] for one in own.api().get("doctor")["findings"]
+                            if "cold/comma" in one["text"] and "cold/case" in one["text"]])
+    assert "cold/good" not in text and "cold/door" not in text
+
+
+def test_each_collection_reports_a_stopped_database(node, postgres, receiver):
+    own = start(node, {"ingest_url": postgres.url, "alert_url": receiver.url})
+    own.api().put("ingest-rules/%2F/vans", RULE | {"collection": "vans", "topic": "vans/#"})
+    documents(own.api())
+    postgres.kill9()
+    send(own, [reading("a", now(), 12), ("vans/a", b"4"), ("vans/b", b"4")])
+    until(lambda: {one["object"] for one in own.api().get("doctor")["findings"]
+                   if one["kind"] == "collection_backlog"} == {"readings", "vans"}, limit=90)
+    until(lambda: receiver.alerts(f"{COLLECTION}:collection_backlog", "firing"), limit=90)
+
+
+def test_setting_the_time_zone_does_not_lengthen_an_excursion(node):
+    own = start(node)
+    send(own, [reading("a", local_time("America/New_York"), 9)])
+    documents(own.api())
+    own.api().put("ingest-rules/%2F/readings", RULE | {"timezone": "America/New_York"})
+    send(own, [reading("a", local_time("America/New_York"), celsius) for celsius in (9, 4)])
+    assert excursions(own.api()) == []
 
 
 def test_deleting_the_last_readings_does_not_make_a_device_silent(node, sink):

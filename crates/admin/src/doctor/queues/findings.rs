@@ -282,10 +282,15 @@ impl ProblemQueue<'_> {
         })?;
         let name = self.quoted_name();
         let source = quoted(source);
+        let collections = if self.inspect(|shard| Some(shard.backlogs().is_empty()))? {
+            ""
+        } else {
+            " No collection stores a refused message, so alerts on readings do not see it."
+        };
         let text = format!(
-            "Queue {name} is full and refused {} {}, while other queues of exchange {source} \
+            "Queue {name} is full and refused {} {}, while any other queues of exchange {source} \
              accepted them. Publishers get a nack, and each retry duplicates the message in those \
-             queues.",
+             queues.{collections}",
             format_count(refused.count, "message"),
             refused.describe_period(self.host.now),
         );

@@ -102,7 +102,7 @@ impl From<Run> for Excursion {
             Condition::Below(limit) => (None, Some(limit), None),
             Condition::SilentSeconds(seconds) => (None, None, Some(seconds)),
         };
-        let (start, end) = run.span.times();
+        let (start, end) = run.span.reported_times();
         let has_step = run.span.step.is_some() || run.span.end.is_some_and(|own| own.time != end);
         Self {
             id: run.id.cast_signed(),

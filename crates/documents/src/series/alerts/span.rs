@@ -8,6 +8,8 @@ use crate::series::summary::Reading;
 /// If consecutive readings are this much further apart than their arrivals, the device's clock was
 /// set forward. A shorter gap can be part of a backlog.
 const STEP_MS_MIN: i64 = 30 * 86_400_000;
+/// Readings with the same time that arrive closer together can come from a running clock.
+const STOPPED_MS_MIN: i64 = 1000;
 
 /// The readings that delimit a run. Those of a silence are arrivals, and have no values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -114,6 +116,17 @@ impl Span {
             self.first.time + self.step.map_or(0, step_ms),
             end.time - step_ms([self.last, end]),
         )
+    }
+
+    /// Like [`Self::times`]. If the clock has stopped, the end follows from the arrivals.
+    pub(super) fn reported_times(&self) -> (i64, i64) {
+        let (start, end) = self.times();
+        let stopped_ms = self.stopped_clock_ms();
+        if end == self.last.time && stopped_ms >= STOPPED_MS_MIN {
+            (start, end + stopped_ms)
+        } else {
+            (start, end)
+        }
     }
 
     pub(super) fn lasts(&self, seconds: u64) -> bool {
