@@ -213,6 +213,22 @@ def test_the_log_for_an_absent_node_causes_no_alarm(tmp_path):
         cluster.wait_until_replicated()
 
 
+def test_a_short_absence_near_the_limit_needs_no_snapshot(tmp_path):
+    settings = ["segment_bytes=16 MiB", "checkpoint_bytes=1 MiB", "disk_free_limit=12MB"]
+    with SmallDisks(tmp_path, [300] * 3, settings) as cluster:
+        leader, away = cluster.leader(), cluster.followers()[0]
+        leader.api().put("policies/%2F/short", {"pattern": "filler", "definition": {"max-length": 1}})
+        publish(cluster, "q", bodies(90))
+        cluster.wait_until_replicated()
+        for node in cluster:
+            (node.data.parent / "ballast").write_bytes(bytes((300 - 80 - used_mib(node)) * MIB))
+        away.kill()
+        shorten_log(cluster, leader)
+        away.start()
+        cluster.wait_until_replicated()
+        assert "drops its replica" not in leader.log
+
+
 def test_the_log_for_a_slow_snapshot_causes_no_alarm(tmp_path):
     with SmallDisks(tmp_path, [160] * 3, [*SMALL_DISKS, "cluster_log_bytes=64 KiB"]) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]

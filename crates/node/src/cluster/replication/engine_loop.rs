@@ -158,10 +158,15 @@ fn resources(node: &Node) -> Resources {
     };
     // The log for absent members leaves about the space at which backlogs can be blocked.
     let reserved_bytes = usage.disk_free_limit.saturating_add(4 * segment_bytes);
+    // A blocked backlog keeps the disk at that level, where a snapshot fits only in place of the
+    // member's replica. A short absence must not need one.
+    let spare_bytes_min = (headroom_bytes.saturating_sub(segment_bytes) / 2).min(segment_bytes);
     Resources {
         has_disk_space: node.alarms.has_disk_space(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
-        spare_bytes: headroom_bytes.saturating_sub(reserved_bytes),
+        spare_bytes: headroom_bytes
+            .saturating_sub(reserved_bytes)
+            .max(spare_bytes_min),
         // The log for the others is given up only when the next segment would raise the alarm.
         catch_up_bytes: if headroom_bytes < segment_bytes {
             segment_bytes / 4
