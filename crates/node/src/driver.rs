@@ -166,10 +166,14 @@ impl Node {
     /// only on the node that has its socket.
     pub fn connection_count(&self) -> usize {
         let connections = self.connections.lock();
-        let incoming_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
+        connections.len().saturating_sub(self.forwarded_count())
+    }
+
+    /// The number of clients that other nodes forward to this one.
+    pub fn forwarded_count(&self) -> usize {
+        self.cluster.as_ref().map_or(0, |cluster| {
             cluster.incoming_tunnels.load(Ordering::Relaxed)
-        });
-        connections.len().saturating_sub(incoming_tunnels)
+        })
     }
 
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.

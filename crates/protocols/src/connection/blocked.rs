@@ -6,6 +6,7 @@
 //!
 //! A *capacity alarm* is one that may last until consumers have drained their queues.
 
+use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
@@ -16,6 +17,7 @@ use menzil_node::connections::slot::uses_reserved_slots;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use rustix::net::sockopt;
+use rustix::process::{Resource, getrlimit};
 use tokio::io::{Interest, Ready};
 
 /// Whether a connection is blocked. Times are milliseconds on the node's clock.
@@ -83,7 +85,7 @@ impl BlockedState {
 
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
         *self = match *self {
-            Self::New if is_node_near_limit(node) || is_near_limit() => {
+            Self::New if is_node_near_limit(node, connection) || is_near_limit() => {
                 let text = if flow.is_held() {
                     BACKLOG_NEAR_LIMIT_TEXT
                 } else {
@@ -149,11 +151,25 @@ fn reserve_held_input(node: &Node, connection: &ConnectionHandle) -> bool {
 }
 
 /// Whether the node's remaining connections are reserved for consumers.
-fn is_node_near_limit(node: &Node) -> bool {
-    uses_reserved_slots(
-        node.connection_count() as u64,
-        node.settings.connections_max as u64,
-    )
+fn is_node_near_limit(node: &Node, connection: &ConnectionHandle) -> bool {
+    let connections_max = node.settings.connections_max as u64;
+    // The server keeps up to a tenth of its open files for itself.
+    let sockets_max = getrlimit(Resource::Nofile)
+        .current
+        .map_or(u64::MAX, |files_max| files_max - files_max / 10);
+    let are_sockets_scarce = if connection.tunnel_origin.is_some() {
+        // The client's socket is on another node, which is assumed to have the same limits.
+        uses_reserved_slots(
+            node.forwarded_count() as u64,
+            sockets_max.min(connections_max),
+        )
+    } else {
+        // The system assigns the lowest free number, so that many files were open.
+        connection.socket().is_some_and(|socket| {
+            uses_reserved_slots(socket.as_raw_fd().cast_unsigned().into(), sockets_max)
+        })
+    };
+    are_sockets_scarce || uses_reserved_slots(node.connection_count() as u64, connections_max)
 }
 
 /// Counts and logs a connection that ended while blocked, because messages may have been lost.

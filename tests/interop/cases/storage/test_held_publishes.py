@@ -3,6 +3,9 @@
 The quota causes the blocks here, because it does not depend on the free space of the machine.
 """
 
+import os
+import resource
+
 import pytest
 from mqtt_node import node, puback  # noqa: F401
 from test_blocked_publishers import CLOSE, SERVER_BUSY, metric
@@ -220,6 +223,21 @@ def test_blocked_publishers_leave_slots_and_can_be_closed(node):
     api.delete(QUOTA)
     await_confirms(last, 1)
     assert ready(last, "q") == 1
+
+
+def test_blocked_publishers_leave_some_of_the_open_files(node):
+    broker = node()
+    block(broker.api())
+    resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (150, 150))
+    publishers = []
+    # The limit leaves 135 files for sockets, and a fifth of those are reserved.
+    while len(os.listdir(f"/proc/{broker.process.pid}/fd")) < 120:
+        publishers.append(broker.mqtt(level=5))
+    publishers[0].publish("t")
+    publishers[-1].publish("t")
+    assert publishers[-1].closed() == SERVER_BUSY
+    wait_until_blocked(broker.api(), 1)
+    assert amqp(broker).call(1, "basic.get", queue="full").name == "basic.get-ok"
 
 
 def test_requests_that_add_messages_fail_and_moves_continue(node):
