@@ -123,7 +123,8 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
     match kind {
         BacklogKind::Queue | BacklogKind::SharedSubscription => {
             "Check that its consumers acknowledge, and that no pause or limit holds back its \
-             deliveries. Start more consumers, or purge it, which deletes its messages."
+             deliveries. Start more consumers, or purge it, which deletes its messages. Any \
+             deduplication keys stay until they expire or the queue is deleted."
         }
         BacklogKind::Stream => {
             "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."

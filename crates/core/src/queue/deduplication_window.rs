@@ -65,6 +65,8 @@ pub(crate) struct DeduplicationWindow {
     /// The arrival number of the first key that is still in the window; at least
     /// `first_stored_number`.
     oldest_number: u64,
+    /// The keys before this number are known to have expired. It affects only measurements.
+    expired_number: u64,
     /// The partitions of the hash table. For each key it holds the low 32 bits of the arrival
     /// number of its latest occurrence.
     partitions: Box<[HashTable<u32>]>,
@@ -91,6 +93,7 @@ impl DeduplicationWindow {
             tail: Vec::new(),
             first_stored_number: 0,
             oldest_number: 0,
+            expired_number: 0,
             partitions: (0..partitions).map(|_| HashTable::new()).collect(),
         }
     }
@@ -142,6 +145,22 @@ impl DeduplicationWindow {
 
     pub(crate) fn len(&self) -> u64 {
         self.next_arrival_number() - self.oldest_number
+    }
+
+    /// Returns the number of keys that are not known to have expired. The memory of the others is
+    /// reused by the next keys.
+    pub(crate) fn unexpired_count(&self) -> u64 {
+        self.next_arrival_number() - self.oldest_number.max(self.expired_number)
+    }
+
+    /// Finds the blocks whose keys have all expired, without removing them.
+    pub(crate) fn find_expired_keys(&mut self, now: u64, rule: &Deduplication) {
+        let block_count = self.blocks.partition_point(|block| {
+            block
+                .last()
+                .is_some_and(|last| now >= last.arrived_at.saturating_add(rule.age))
+        });
+        self.expired_number = self.first_stored_number + (block_count * BLOCK_KEYS) as u64;
     }
 
     /// Returns a snapshot of the window, for a checkpoint.

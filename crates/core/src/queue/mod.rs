@@ -319,6 +319,23 @@ impl Queue {
         windows.map_or(0, |windows| windows.durable.len())
     }
 
+    /// Returns the number of deduplication keys that are not known to have expired.
+    pub(crate) fn unexpired_key_count(&self) -> u64 {
+        self.deduplication_windows.as_deref().map_or(0, |windows| {
+            windows.durable.unexpired_count() + windows.transient.unexpired_count()
+        })
+    }
+
+    /// Updates [`Self::unexpired_key_count`].
+    pub(crate) fn find_expired_keys(&mut self, now: u64) {
+        if let Some(rule) = self.settings.deduplication.as_deref()
+            && let Some(windows) = &mut self.deduplication_windows
+        {
+            windows.durable.find_expired_keys(now, rule);
+            windows.transient.find_expired_keys(now, rule);
+        }
+    }
+
     /// Returns the approximate memory used by the queue with its entries, messages and keys.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let keys = self

@@ -8,7 +8,7 @@ use menzil_core::{
     BacklogReview, Body, PendingPublish, Pressure, PublishRef, Request, ShardSettings, Stage,
     Weights,
 };
-use menzil_model::{ConnectionId, Table, Value};
+use menzil_model::{ConnectionId, Properties, Table, Value};
 
 use crate::support::{World, arguments, key, name};
 
@@ -265,6 +265,40 @@ fn a_large_backlog_at_its_length_limit_may_grow_a_little() {
     for _ in 0..200 {
         world.publish("", "q", &"x".repeat(80 * KIB));
     }
+    assert!(blocked(&mut world).is_empty());
+}
+
+#[test]
+fn a_large_deduplication_window_blocks_its_queue_until_its_keys_expire() {
+    let mut world = world_with(&[], Pressure::default());
+    let settings = [
+        ("x-deduplication", Value::Bool(true)),
+        ("x-deduplication-size", Value::I32(10_000_000)),
+        ("x-max-length", Value::I32(0)),
+    ];
+    world.declare_with("q", true, arguments(&settings));
+    let memory = Stage::Blocking {
+        headroom_bytes: 100_000,
+    };
+    world.shard.set_pressure(Pressure {
+        memory,
+        disk: Stage::Normal,
+    });
+    let mut publish_keys = |numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            let id = number.to_string();
+            let properties = Properties {
+                message_id: Some(id.as_bytes()),
+                ..Properties::default()
+            };
+            let request = world.publish_request("", "q", "", false, &properties);
+            world.request(key(1, 1), request);
+        }
+        blocked(&mut world)
+    };
+    assert!(publish_keys(0..100_000).is_empty());
+    assert_eq!(publish_keys(100_000..110_000), ["queue 'q'"]);
+    world.shard.set_arrival_time(world.now + 601_000);
     assert!(blocked(&mut world).is_empty());
 }
 

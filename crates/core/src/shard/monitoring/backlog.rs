@@ -9,6 +9,10 @@ use crate::shard::session::Sessions;
 pub(super) const ENTRY_BYTES: u64 = 128;
 /// The approximate memory of an entry in a dormant session.
 const DORMANT_ENTRY_BYTES: u64 = 16;
+/// A deduplication window of the default size is not counted, because it fills in any healthy queue.
+const IGNORED_KEYS: u64 = 100_000;
+/// The approximate size of a deduplication key in memory, and in two checkpoints.
+const KEY_BYTES: u64 = 48;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum BacklogId {
@@ -165,14 +169,16 @@ impl Measurement {
                 .memory_bytes()
                 .saturating_sub(memory.measure_bytes(index)),
         };
+        let key_bytes = queue.unexpired_key_count().saturating_sub(IGNORED_KEYS) * KEY_BYTES;
         let message_bytes = message_bytes(queue);
         let stream = queue.role.stream();
         let has_consumer = stream.is_none() && queue.has_consumer_or_mqtt_client();
         Self {
             message_bytes,
             message_count: index.len(),
-            disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes),
-            memory_bytes,
+            disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes)
+                + key_bytes,
+            memory_bytes: memory_bytes + key_bytes,
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,

@@ -172,7 +172,10 @@ impl Shard {
     fn update_tracked_backlog(&mut self, id: BacklogId) {
         let measurement = match id {
             BacklogId::Retained => Measurement::of_retained(&self.sessions),
-            BacklogId::Queue(queue) => Measurement::of(&self.queues.by_id, queue),
+            BacklogId::Queue(queue) => {
+                self.find_expired_keys(queue);
+                Measurement::of(&self.queues.by_id, queue)
+            }
         };
         let feeds_blocked_backlog = self.feeds_blocked_backlog(id);
         let blocks = &mut self.monitoring.blocks;
@@ -200,6 +203,20 @@ impl Shard {
             blocks.end_block(id);
         } else {
             blocks.forget(id);
+        }
+    }
+
+    /// Only new deduplication keys remove expired ones, so a blocked queue would not shrink otherwise.
+    fn find_expired_keys(&mut self, id: QueueId) {
+        let now = u64::from(self.queues.arrival_second) * 1000;
+        let queues = &mut self.queues.by_id;
+        if queues.dormant(id).is_none()
+            && queues
+                .get(&id)
+                .is_some_and(|queue| queue.unexpired_key_count() > 0)
+            && let Some(queue) = queues.get_mut(&id)
+        {
+            queue.find_expired_keys(now);
         }
     }
 
