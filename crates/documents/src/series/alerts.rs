@@ -54,7 +54,7 @@ impl Series<'_> {
         skipped_id: u64,
         now: i64,
     ) -> Result<Option<AlertState>, Error> {
-        self.write_even_if_full(|tables, _| {
+        let alerts = self.write_even_if_full(|tables, _| {
             let before = tables.existing_state()?;
             if before.alerts().is_none() && definitions.is_empty() {
                 return Ok(None);
@@ -62,7 +62,6 @@ impl Series<'_> {
             let mut state = before.clone();
             let mut alerts = tables.alerts_or_create(&before)?;
             alerts.take_over();
-            tables.correct_runs(&before, &mut alerts)?;
             if !alerts.definitions().eq(definitions) {
                 if alerts.definitions.is_empty() {
                     alerts.checked_id = alerts.checked_id.max(skipped_id);
@@ -88,7 +87,11 @@ impl Series<'_> {
             }
             state.details.alerts = Some(alerts);
             Ok(tables.save_if_changed(&before, state)?.details.alerts)
-        })
+        })?;
+        match alerts {
+            Some(alerts) if alerts.has_marked_runs => self.correct_runs().map(Some),
+            alerts => Ok(alerts),
+        }
     }
 
     /// Records that the feed has been delivered up to a position.

@@ -2,6 +2,8 @@
 //!
 //! Every copy that deletes the documents marks their runs. The writer corrects those runs when it
 //! opens the collection again, because only then are the rollups correct.
+//!
+//! Invariant: an excursion leaves the history only if its remaining readings could all be read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -10,15 +12,51 @@ use super::neighbours::{self, Lookup, NO_SERIES};
 use super::run::Run;
 use super::span::Span;
 use super::state::AlertState;
+use super::table::sql_list;
 use crate::Error;
 use crate::document::Row;
-use crate::series::readings;
 use crate::series::state::State;
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
+use crate::series::{Series, readings};
+
+/// The runs that share one transaction, and so its limit on searched rows.
+const RUNS_PER_TRANSACTION: usize = 128;
+/// The next reading is first sought within this time, because a longer search costs more.
+const NEAR_MS: i64 = 3 * 3_600_000;
+
+impl Series<'_> {
+    /// Corrects all marked runs, and returns the new state.
+    pub(super) fn correct_runs(self) -> Result<AlertState, Error> {
+        let mut marked = Vec::new();
+        self.change_alerts(|tables, _, _| {
+            marked = tables.read_runs("details LIKE '%deleted_ids%'", None)?;
+            Ok(())
+        })?;
+        // A run can join the following one, which must have been corrected by then.
+        marked.sort_by_key(|run| Reverse(run.span.first.order()));
+        for runs in marked.chunks(RUNS_PER_TRANSACTION) {
+            let condition = format!(
+                "id IN ({})",
+                sql_list(runs.iter().map(|run| run.id.cast_signed()))
+            );
+            self.change_alerts(|tables, alerts, _| {
+                let state = tables.existing_state()?;
+                let mut runs = tables.read_runs(&condition, None)?;
+                runs.retain(|run| !run.deleted_ids.is_empty());
+                let unended = tables.remove_deleted_readings(&state, alerts, &runs)?;
+                tables.continue_runs(&state, alerts, unended)
+            })?;
+        }
+        self.change_alerts(|_, alerts, _| {
+            alerts.has_marked_runs = false;
+            Ok(())
+        })
+    }
+}
 
 impl Tables<'_> {
-    /// Marks the runs whose spans have a reading of these deleted documents.
+    /// Marks the runs that have a reading of these deleted documents.
     pub(in crate::series) fn mark_runs(
         &mut self,
         state: &mut State,
@@ -35,40 +73,47 @@ impl Tables<'_> {
             .collect();
         let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
         let time = |row| readings::visit(row, state, &mut String::new(), &mut |_, _| {});
-        let times: BTreeSet<_> = deleted.iter().map(time).collect();
-        let condition = format!(
-            "end_time >= {} AND start_time <= {} AND topic",
-            times.first().unwrap_or(&0),
-            times.last().unwrap_or(&0)
-        );
+        // A streak has the times of arrival.
+        let earliest = deleted
+            .iter()
+            .map(|row| time(row).min(row.id.cast_signed() / 1000))
+            .min();
+        let condition = format!("end_time >= {} AND topic", earliest.unwrap_or(0));
         let mut runs = self.read_runs(&condition, Some(&topics))?;
         runs.retain_mut(|run| {
-            let own = run.span.readings().map(|reading| reading.id);
-            run.deleted_ids.extend(own.filter(|id| ids.contains(id)));
-            !run.deleted_ids.is_empty()
-                && run.condition.silence_ms().is_none()
-                && run.clock.is_none()
-                && !run.is_streak
+            let own: Vec<_> = match run.clock {
+                Some(clock) => clock.latest.into_iter().collect(),
+                None => run.span.readings().collect(),
+            };
+            let count = run.deleted_ids.len();
+            let own_ids = own.iter().map(|reading| reading.id);
+            run.deleted_ids
+                .extend(own_ids.filter(|id| ids.contains(id)));
+            run.deleted_ids.len() > count && run.condition.silence_ms().is_none()
         });
         alerts.has_marked_runs |= !runs.is_empty();
         state.details.alerts = Some(alerts);
         self.save_runs(&runs)
     }
 
-    /// Computes the spans of the marked runs from their remaining readings.
-    pub(super) fn correct_runs(
+    /// Computes the spans of marked runs from their remaining readings. Returns those of the runs
+    /// that have lost their end.
+    fn remove_deleted_readings(
         &mut self,
         state: &State,
         alerts: &mut AlertState,
-    ) -> Result<(), Error> {
-        if !std::mem::take(&mut alerts.has_marked_runs) {
-            return Ok(());
-        }
-        let mut marked = self.read_runs("details LIKE '%deleted_ids%'", None)?;
-        marked.retain(|run| !run.deleted_ids.is_empty());
-        let mut lookups = self.lookups(&marked)?;
+        marked: &[Run],
+    ) -> Result<Vec<Run>, Error> {
+        let mut lookups = self.lookups(marked)?;
         for (run, lookup) in marked.iter().zip(&mut lookups) {
-            lookup.want_all(run.span.first.time, run.span.last.time);
+            if run.follows_device_time()
+                && run
+                    .span
+                    .readings_out_of_range()
+                    .any(|own| run.has_lost(own))
+            {
+                lookup.want_all(run.span.first.time, run.span.last.time);
+            }
         }
         neighbours::read(self, state, &mut lookups)?;
 
@@ -76,32 +121,26 @@ impl Tables<'_> {
         let mut runs = Vec::new();
         let mut unended = Vec::new();
         for (mut run, lookup) in marked.iter().cloned().zip(lookups) {
-            if let Some(span) = remaining_span(&run, lookup.neighbours) {
-                let definition = alerts
-                    .definitions
-                    .iter()
-                    .find(|(number, _)| *number == run.definition);
-                let is_excursion = definition.map_or(run.is_excursion, |(_, own)| {
-                    span.lasts(own.for_seconds) || run.lasts_by_arrival(&span, own.for_seconds)
-                });
-                run.is_approximate |= lookup.is_incomplete;
-                run.update(span, is_excursion, alerts);
-            } else {
-                run.cancel(alerts);
-            }
-            let has_lost_end = run
+            let had_exact_end = run.follows_device_time() && !run.is_approximate;
+            if let Some(clock) = &mut run.clock {
+                clock.latest = None;
+            } else if run
                 .span
-                .end
-                .is_some_and(|end| run.deleted_ids.contains(&end.id));
+                .readings_out_of_range()
+                .any(|own| run.has_lost(own))
+            {
+                shorten(&mut run, lookup, alerts);
+            }
+            let has_lost_end = run.span.end.is_some_and(|end| run.has_lost(end));
             run.deleted_ids.clear();
             run.revision = alerts.next_revision();
-            if has_lost_end && !run.is_approximate && alerts.definition(run.definition).is_some() {
+            if has_lost_end && had_exact_end && alerts.definition(run.definition).is_some() {
                 unended.push(run.clone());
             }
             runs.push(run);
         }
         self.save_changes(runs, alerts, revision)?;
-        self.continue_runs(state, alerts, unended)
+        Ok(unended)
     }
 
     /// Continues the runs whose end has been deleted, up to the next reading that is in range.
@@ -111,36 +150,32 @@ impl Tables<'_> {
         alerts: &mut AlertState,
         mut unended: Vec<Run>,
     ) -> Result<(), Error> {
-        let Some(earliest) = unended.iter().map(|run| run.span.first.time).min() else {
+        unended.sort_by_key(|run| Reverse(run.span.first.order()));
+        let Some(earliest) = unended.last().map(|run| run.span.first.time) else {
             return Ok(());
         };
-        // A run joins the following one, which must have been continued by then.
-        unended.sort_by_key(|run| Reverse(run.span.first.order()));
-        let mut lookups = self.lookups(&unended)?;
-        for (run, lookup) in unended.iter().zip(&mut lookups) {
-            let end = run.span.end.unwrap_or(run.span.last);
-            lookup.want_all(end.time, end.time);
-            lookup.want_successor(end.time, i64::MAX);
-        }
-        neighbours::read(self, state, &mut lookups)?;
-
+        let successors = self.find_successors(state, &unended)?;
+        let latest = successors
+            .iter()
+            .filter_map(|own| Some(own.reading?.time))
+            .max();
         let topics: BTreeSet<_> = unended.iter().map(|run| run.topic.as_str()).collect();
-        let condition = format!("end_time >= {earliest} AND topic");
+        let condition = format!(
+            "end_time >= {earliest} AND start_time <= {} AND topic",
+            latest.unwrap_or(earliest)
+        );
         let mut by_start: HashMap<_, _> = self
             .read_runs(&condition, Some(&Vec::from_iter(topics)))?
             .into_iter()
-            .filter(|run| run.clock.is_none() && run.upload.is_none() && !run.is_streak)
+            .filter(Run::follows_device_time)
             .map(|run| (start_key(&run), run))
             .collect();
+
         let revision = alerts.revision;
         let mut runs = Vec::new();
-        for (mut run, lookup) in unended.iter().cloned().zip(lookups) {
-            let later = lookup
-                .neighbours
-                .into_iter()
-                .filter(|own| own.supersedes(run.span.last));
-            match later.min_by_key(|reading| reading.order()) {
-                _ if lookup.is_incomplete => {
+        for (mut run, successor) in unended.into_iter().zip(successors) {
+            match successor.reading {
+                _ if successor.is_uncertain => {
                     run.is_approximate = true;
                     run.revision = alerts.next_revision();
                 }
@@ -161,6 +196,28 @@ impl Tables<'_> {
         self.save_changes(runs, alerts, revision)
     }
 
+    /// Returns the reading that follows each run.
+    fn find_successors(&mut self, state: &State, runs: &[Run]) -> Result<Vec<Successor>, Error> {
+        let mut successors = vec![Successor::default(); runs.len()];
+        for distance_ms in [NEAR_MS, i64::MAX] {
+            let mut lookups = self.lookups(runs)?;
+            for ((run, lookup), found) in runs.iter().zip(&mut lookups).zip(&successors) {
+                if !found.is_final {
+                    let end = run.span.end.unwrap_or(run.span.last).time;
+                    lookup.want_all(end, end);
+                    lookup.want_successor(end, end.saturating_add(distance_ms));
+                }
+            }
+            neighbours::read(self, state, &mut lookups)?;
+            for ((run, lookup), found) in runs.iter().zip(lookups).zip(&mut successors) {
+                if !found.is_final {
+                    *found = Successor::among(lookup, run, distance_ms);
+                }
+            }
+        }
+        Ok(successors)
+    }
+
     /// Returns a lookup in the series of each run.
     fn lookups<'a>(&mut self, runs: &'a [Run]) -> Result<Vec<Lookup<'a>>, Error> {
         let field = |run: &'a Run| run.field.as_deref().unwrap_or_default();
@@ -176,6 +233,64 @@ impl Tables<'_> {
     }
 }
 
+/// The result of a search for the reading that follows a run.
+#[derive(Clone, Copy, Default)]
+struct Successor {
+    reading: Option<Reading>,
+    /// Whether an earlier reading may have been missed.
+    is_uncertain: bool,
+    /// Whether a longer search would not change the result.
+    is_final: bool,
+}
+
+impl Successor {
+    fn among(lookup: Lookup<'_>, run: &Run, distance_ms: i64) -> Self {
+        let end = run.span.end.unwrap_or(run.span.last);
+        let reading = lookup
+            .neighbours
+            .into_iter()
+            .filter(|own| own.supersedes(run.span.last))
+            .min_by_key(|own| own.order());
+        // The neighbours always include the series' latest reading, however far it is.
+        let is_near = reading.is_none_or(|next| next.time.saturating_sub(end.time) <= distance_ms);
+        Self {
+            reading,
+            is_uncertain: lookup.is_incomplete,
+            is_final: is_near || lookup.is_incomplete,
+        }
+    }
+}
+
+impl Run {
+    fn has_lost(&self, reading: Reading) -> bool {
+        self.deleted_ids.contains(&reading.id)
+    }
+
+    /// Whether the run consists of consecutive readings of its series.
+    fn follows_device_time(&self) -> bool {
+        self.clock.is_none() && self.upload.is_none() && !self.is_streak
+    }
+}
+
+/// Removes the deleted readings from a run's span.
+fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
+    let is_exact = run.follows_device_time() && !lookup.is_incomplete;
+    run.is_approximate |= lookup.is_incomplete;
+    match remaining_span(run, lookup.neighbours) {
+        Some(span) => {
+            let is_excursion = match alerts.definition(run.definition) {
+                Some(own) if is_exact => {
+                    span.lasts(own.for_seconds) || run.lasts_by_arrival(&span, own.for_seconds)
+                }
+                Some(_) | None => run.is_excursion,
+            };
+            run.update(span, is_excursion, alerts);
+        }
+        None if lookup.is_incomplete => {}
+        None => run.cancel(alerts),
+    }
+}
+
 fn remaining_span(run: &Run, mut readings: Vec<Reading>) -> Option<Span> {
     let Span {
         first, last, end, ..
@@ -184,7 +299,7 @@ fn remaining_span(run: &Run, mut readings: Vec<Reading>) -> Option<Span> {
     readings.retain(|reading| {
         (first.order()..=last.order()).contains(&reading.order())
             && run.condition.is_out_of_range(reading.value)
-            && !run.deleted_ids.contains(&reading.id)
+            && !run.has_lost(*reading)
     });
     readings.sort_by_key(|reading| reading.order());
     let span = Span::find_all(&readings, run.condition, |reading| {
