@@ -27,6 +27,10 @@ struct Expiry {
 
 pub(super) fn examine(node: &Node, report: &mut Report) {
     let now = menzil_base::clock::system_ms() / 1000;
+    // A CA counts as used while a configuration has it, and each alert builds its own.
+    let _alert_config = (!node.settings.alert_url.is_empty()
+        && !node.settings.alert_ca.as_os_str().is_empty())
+    .then(|| menzil_base::tls::alert_config(&node.settings));
     let mut expiries: Vec<_> = listener_expiries(node)
         .chain(outgoing_ca_expiries())
         .collect();
