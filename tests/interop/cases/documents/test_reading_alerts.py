@@ -648,6 +648,64 @@ def test_deleting_error_values_in_range_joins_the_excursions_around_them(node, s
     until(lambda: f"{COLLECTION}:warm:cold/c" in listed(api))
 
 
+def test_a_deletion_corrects_thousands_of_excursions(node):
+    own = start(node)
+    day = [9, 12, 327.67, -127, 10, 11, 327.67, 4]
+    for number in range(60):
+        send(own, [one for device in range(50) for one in by_minute(device, day, first=(number - 60) * 1440)])
+    documents(own.api())
+    correct(own.api(), DELETE, {"filter": {"celsius": {"$in": [327.67, -127]}}})
+    expected = [["cold/7", at(days * 1440), at(days * 1440 + 35), 12] for days in range(-60, 0)]
+    until(lambda: excursions(own.api(), topic="cold/7") == expected, limit=120)
+    assert len(excursions(own.api(), limit=10_000)) == 3000
+
+
+def test_a_deletion_keeps_an_excursion_whose_documents_have_expired(node, sink):
+    own = start(node, sink, max_documents=1)
+    send(own, [reading("a", at(minute), 12) for minute in range(9)] + [reading("a", at(9), 327.67)])
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 1)
+    correct(own.api(), DELETE, {"filter": {"celsius": 327.67}})
+    until(lambda: [(one["peak"], one.get("end"), one.get("approximate"))
+                   for one in own.api().get(f"{AT}/excursions")["excursions"]] == [(12, None, True)])
+
+
+def test_a_deleted_reading_does_not_end_a_later_excursion(node, sink):
+    own = start(node, sink)
+    for one in reading("a", at(60), -127), *by_minute("a", [9, 4]):
+        send(own, [one])
+        documents(own.api())
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    send(own, by_minute("a", [9, 10], first=10))
+    assert excursions(own.api()) == [["cold/a", at(10), None, 10]]
+
+
+def test_a_restore_finds_the_silences_after_the_copy_of_the_series(node, tmp_path):
+    own = start(node, alerts=[DEAD])
+
+    def silences():
+        return [(topic, begin, end) for topic, begin, end, _ in excursions(own.api(), "dead") if topic != "cold/ok"]
+
+    def report_until_true(condition):
+        def is_true():
+            send(own, [reading("ok", now(), 4)])
+            return condition()
+
+        until(is_true, pause=0.3)
+
+    send(own, [reading("dead", now(), 4), reading("back", now(), 4)])
+    documents(own.api())
+    with following(own, tmp_path / "backup") as backup:
+        report_until_true(lambda: len(silences()) == 2)
+        send(own, [reading("back", now(), 4)])
+        report_until_true(lambda: len(silences()) == 3)
+        send(own, [reading("ok", now(), 4)])
+        before = silences()
+        own.stop()
+        backup.wait(120)
+    restore(own, tmp_path / "backup", "restored")
+    assert silences() == before
+
+
 def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):
     own = start(node)
     send(own, by_minute("a", [9, 10, 4, 9, 12]))
