@@ -189,6 +189,7 @@ fn stream_backup(
     // backup must include them.
     commit_all(node);
     let mut sender = node.journal.backup()?;
+    sender.set_retained_bytes_max(retained_bytes_max(node));
     let mut collections = ingest
         .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &send_bytes))
         .transpose()
@@ -201,6 +202,7 @@ fn stream_backup(
             collections.round(&send_bytes)?;
         }
         loop {
+            sender.set_retained_bytes_max(retained_bytes_max(node));
             match sender.read()? {
                 Next::Part(bytes) => send_bytes(bytes)?,
                 Next::Last(bytes) => return Ok(send_bytes(bytes)?),
@@ -225,6 +227,14 @@ fn stream_backup(
         thread::sleep(END_MARKER_INTERVAL);
     }
     Ok(())
+}
+
+/// Returns how much consumed data the journal may keep for a backup, so that a slow one fails before
+/// it raises the disk alarm.
+fn retained_bytes_max(node: &Node) -> u64 {
+    let free_bytes = node.journal.free_bytes().unwrap_or(u64::MAX);
+    let headroom_bytes = free_bytes.saturating_sub(node.alarms.usage().disk_free_limit);
+    (headroom_bytes / 4 * 3).max(2 * node.settings.segment_bytes.0)
 }
 
 fn check_administrator(node: &Node, requester: &Identity) -> io::Result<()> {

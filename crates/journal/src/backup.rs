@@ -46,7 +46,7 @@ pub use self::{
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The journal's disk is full, so it reclaimed segments that were not copied yet.
+    /// The journal's disk is full or nearly full, so it reclaimed segments that were not copied yet.
     Overtaken,
     /// The target directory is not empty: it contains the named file.
     NotEmpty(String),
@@ -68,7 +68,8 @@ impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Overtaken => f.write_str(
-                "the server's disk is full, so it reclaimed segments that were not yet copied",
+                "the server's disk is full or nearly full, so it reclaimed segments that were not \
+                 yet copied: use a faster connection, or add disk space",
             ),
             Self::NotEmpty(name) => write!(
                 f,

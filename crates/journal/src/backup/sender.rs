@@ -142,6 +142,17 @@ impl<D: Disk> Sender<'_, D> {
         Ok(Next::Part(chunk.encode()))
     }
 
+    /// Limits the size of the segments that are kept only for this backup. Above the limit they are
+    /// freed, and reads fail with [`BackupError::Overtaken`].
+    pub fn set_retained_bytes_max(&self, bytes_max: u64) {
+        if let Some(pin) = write_lock(&self.journal.locations)
+            .pins
+            .get_mut(self.pin_id)
+        {
+            pin.bytes_max = bytes_max;
+        }
+    }
+
     /// Returns the chunk that tells the receiver that the backup has ended. Call it after a
     /// [`Next::Last`].
     pub fn finish(self) -> Vec<u8> {

@@ -5,6 +5,7 @@ Each node has a file system of its own, so that no other process changes its fre
 
 import contextlib
 import json
+import signal
 import sqlite3
 import subprocess
 
@@ -16,6 +17,7 @@ from conftest import ready_count, settled_publish
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
+from test_backup import following
 from test_full_disk import PERSISTENT, Publisher, declare, small_disk  # noqa: F401
 from watched import Watched
 
@@ -390,3 +392,16 @@ def test_a_new_quota_counts_more_queues_than_one_scan_step(node):
 def test_the_watermark_does_not_count_the_file_of_the_program(node):
     used = node.watermarks(memory_high_watermark=0.6)["memory_used"]
     assert used + 4 * MIB < node.metrics()["rabbitmq_process_resident_memory_bytes"]
+
+
+def test_a_slow_backup_fails_before_it_raises_the_alarm(node, tmp_path):
+    conn = node.amqp("busy", confirms=True)
+    leave_headroom(node, 2048, 640)
+    with following(node, tmp_path / "backup") as backup:
+        backup.send_signal(signal.SIGSTOP)
+        for _ in range(190):
+            settled_publish(conn, 1, "", "busy", b"x" * 4 * MIB, PERSISTENT)
+            conn.call(1, "queue.purge", queue="busy")
+            assert node.watermarks()["alarms"] == []
+        backup.send_signal(signal.SIGCONT)
+        assert backup.wait(60) == 1
