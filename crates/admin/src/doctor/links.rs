@@ -85,6 +85,13 @@ fn link_finding(link: &Link) -> Option<Finding> {
              then, messages that match only that line are not kept for the bridge."
                 .to_owned(),
         ),
+        (State::Running, _, Some(reason)) if key.kind.family() == Family::Bridge => (
+            Kind::LinkFailing,
+            format!("{subject} moves no incoming messages: {}.", reason.trim_end_matches('.')),
+            "Reduce the backlog that blocks publishers. Incoming messages wait at the other broker, \
+             within its limits. Once the bridge's buffer is full, outgoing ones wait here too."
+                .to_owned(),
+        ),
         (State::Failed, Some((reason, _)), _) | (State::Running, _, Some(reason)) => (
             Kind::LinkFailing,
             format!(

@@ -1,6 +1,6 @@
 //! Which publishes would reach a blocked backlog.
 
-use menzil_core::{Body, Pressure, PublishRef, Stage, TopicPublish};
+use menzil_core::{Body, Pressure, PublishRef, ShardSettings, Stage, TopicPublish};
 use menzil_model::{ConnectionId, Properties, Table};
 
 use crate::delays::{delay, delayed};
@@ -124,4 +124,28 @@ fn an_offline_session_stops_only_the_messages_that_it_would_keep() {
         assert_eq!(block.is_some(), expected, "{topic} with QoS {qos}");
     }
     assert!(is_blocked(world, "amq.topic", "a", &Table::empty()));
+}
+
+#[test]
+fn the_full_session_of_a_waiting_bridge_stops_its_publishers() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting());
+    clients.subscribe(2, "up", 1);
+    let world = &mut clients.world;
+    world.declare("full");
+    flood(world, |world, body| world.publish("", "full", body));
+    let full = world.shard.topology().queue(b"full").unwrap();
+    let block = world.shard.find_queue_block(full).unwrap();
+    world.shard.set_bridge_block(ConnectionId(2), &block);
+    clients.leave(2, false);
+    let world = &mut clients.world;
+    let mut count = 0;
+    while !is_blocked(world, "amq.topic", "up", &Table::empty()) {
+        world.publish("amq.topic", "up", "x");
+        count += 1;
+        assert!(count <= 100, "the session has dropped a message");
+    }
+    assert!(count > 90);
 }

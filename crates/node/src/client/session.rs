@@ -174,13 +174,15 @@ impl Session {
         });
     }
 
-    /// Returns the reason if the publish would reach a blocked backlog.
+    /// Returns the reason if a bridge's publish would reach a blocked backlog.
     pub fn find_block(&self, publish: &TopicPublish<'_>) -> Option<PublishBlock> {
         if !self.shard.has_blocks() {
             return None;
         }
         let mut batch = self.shard.batch(&self.node);
-        batch.find_publish_block(self.connection, publish.into())
+        let block = batch.find_publish_block(self.connection, publish.into())?;
+        batch.set_bridge_block(self.connection, &block);
+        Some(block)
     }
 
     /// Publishes a message. One that has the topic of an alert or a presence event is renamed.

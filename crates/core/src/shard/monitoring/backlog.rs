@@ -214,12 +214,14 @@ fn oldest_delivery(queue: &Queue, has_consumer: bool) -> Option<u64> {
 }
 
 fn is_at_limit(queue: &Queue) -> bool {
+    // The limits do not apply to unacknowledged messages.
+    queue.index.ready_count() > queue.index.unsettled_count() && is_nearly_full(queue)
+}
+
+/// Whether a few more ready messages would exceed a limit of the backlog.
+pub(super) fn is_nearly_full(queue: &Queue) -> bool {
     let index = &queue.index;
     let count = index.ready_count();
-    // The limits do not apply to unacknowledged messages.
-    if count <= index.unsettled_count() {
-        return false;
-    }
     let reaches =
         |amount, max: Option<u64>| max.is_some_and(|max| slightly_above(amount, count) > max);
     if let Some(stream) = queue.settings.stream {

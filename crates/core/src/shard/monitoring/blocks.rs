@@ -49,6 +49,9 @@ pub(super) struct Blocks {
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
+    /// The sessions of the bridges whose incoming messages have waited, each with the backlog that causes
+    /// that, or `None` for the quota.
+    pub(super) waiting_bridges: BTreeMap<QueueId, Option<BacklogId>>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
 }

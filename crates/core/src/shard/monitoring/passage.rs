@@ -3,7 +3,7 @@
 use menzil_model::fact::Destination;
 use menzil_model::{ConnectionId, QueueId};
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, is_nearly_full};
 use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
@@ -61,6 +61,31 @@ impl Shard {
         self.block_of_backlog(BacklogId::Queue(id))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes))
+            .or_else(|| self.block_of_bridge(id))
+    }
+
+    /// Records the block that the next incoming message of a bridge meets.
+    #[doc(hidden)]
+    pub fn set_bridge_block(&mut self, connection: ConnectionId, block: &PublishBlock) {
+        if let Some(session) = self.session_of_connection(connection) {
+            self.monitoring
+                .blocks
+                .waiting_bridges
+                .insert(session, block.cause);
+        }
+    }
+
+    /// The acknowledgements of a bridge's outgoing messages can be behind its waiting incoming ones.
+    /// Publishers then wait at the limit of its session, which would otherwise drop messages.
+    fn block_of_bridge(&self, id: QueueId) -> Option<PublishBlock> {
+        let mut block = match self.monitoring.blocks.waiting_bridges.get(&id)? {
+            Some(cause) => self.block_of_backlog(*cause)?,
+            None => self.block_of_quota()?,
+        };
+        block.exemption = block.exemption.max(Exemption::Draining);
+        block.remaining_bytes = 0;
+        let session = self.queues.by_id.get_or_copy(&id)?;
+        is_nearly_full(&session).then_some(block)
     }
 
     /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by

@@ -115,10 +115,16 @@ impl Shard {
         // What a length limit dead-letters stays in the virtual host.
         let forwards = queue.is_some_and(Queue::has_dead_letter_exchange);
         let is_capped = !forwards && queue.is_some_and(Queue::has_length_limit);
-        let is_drained = measurement.has_consumer && !id.is_backlog();
+        let is_polled = queue.is_some_and(|queue| queue.delivery_counters.get_empty > 0);
+        let is_drained = (measurement.has_consumer || is_polled) && !id.is_backlog();
         let may_take_results = (is_drained || is_capped) && bytes < work_bytes / 16;
         let is_short = (is_temporary || may_take_results) && bytes < SPARED_QUEUE_BYTES_MAX;
-        let cannot_grow = !forwards && measurement.is_at_limit && bytes < work_bytes / 2;
+        let largest_bytes = if measurement.is_at_limit {
+            Some(bytes)
+        } else {
+            queue.and_then(byte_limit)
+        };
+        let cannot_grow = !forwards && largest_bytes.is_some_and(|bytes| bytes < work_bytes / 2);
         (is_short || cannot_grow) && quota.excess().bytes < EXCESS_BYTES_MAX
     }
 
@@ -162,6 +168,9 @@ impl Shard {
         blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
         if blocks.blocked_count == 0 {
             blocks.exhausted_routes.clear();
+            if blocks.quota_block().is_none() {
+                blocks.waiting_bridges.clear();
+            }
         }
         self.monitoring.update_flags();
         review.next = next.unwrap_or_default();
@@ -406,6 +415,13 @@ impl Shard {
             largest = largest.max(SizedBacklog { bytes, id });
         }
         (sum_bytes, largest)
+    }
+}
+
+fn byte_limit(queue: &Queue) -> Option<u64> {
+    match queue.settings.stream {
+        Some(stream) => stream.bytes_max,
+        None => queue.settings.bytes_max,
     }
 }
 

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Value};
 use super::{
     LOW_DISK, feed, feed_until_held, may_publish, may_publish_bytes, review, take, world_with,
 };
-use crate::support::{World, key, name};
+use crate::support::{World, arguments, key, name};
 
 /// Returns how many times its size the next publish is charged.
 fn charge_factor(world: &mut World, queue: &str) -> u64 {
@@ -216,4 +216,27 @@ fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
     world.set("p", "results", &[("max-length", Value::I64(4)), exchange]);
     feed(&mut world, "results", 1);
     assert!(!is_spared(&mut world), "its dead letters do");
+}
+
+#[test]
+fn the_quota_spares_polled_queues_and_short_streams_while_workers_hold_tasks() {
+    let mut world = world_with(&["tasks", "polled"], Pressure::default());
+    for (stream, bytes) in [("short", 1 << 20), ("long", 6 << 20)] {
+        let settings = [
+            ("x-queue-type", Value::LongString(b"stream")),
+            ("x-max-length-bytes", Value::I32(bytes)),
+        ];
+        world.declare_with(stream, true, arguments(&settings));
+    }
+    world.shard.set_quota(Some(8 << 20));
+    feed_until_held(&mut world, "tasks");
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    review(&mut world);
+    let is_spared = |world: &mut World, queue| may_publish(world, ConnectionId(9), queue);
+    assert!(is_spared(&mut world, "short"));
+    assert!(!is_spared(&mut world, "long"));
+    assert!(!is_spared(&mut world, "polled"));
+    take(&mut world, "polled", 1);
+    assert!(is_spared(&mut world, "polled"));
 }

@@ -114,6 +114,11 @@ impl Batch<'_> {
         self.state.shard.find_publish_block(connection, pending)
     }
 
+    /// See [`Shard::set_bridge_block`].
+    pub(crate) fn set_bridge_block(&mut self, connection: ConnectionId, block: &PublishBlock) {
+        self.state.shard.set_bridge_block(connection, block);
+    }
+
     /// See [`Shard::set_waiting`].
     pub fn set_waiting(&mut self, connection: ConnectionId, is_waiting: bool) {
         self.state
