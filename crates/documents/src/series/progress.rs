@@ -90,7 +90,7 @@ impl Series<'_> {
             let definitions: Vec<_> = alerts.definitions().cloned().collect();
             // An id is the arrival time in microseconds.
             self.define_alerts(&definitions, 0, state.counted_id.cast_signed() / 1000)?;
-            self.repeat_silences(alerts.covered_from().unwrap_or(0), source.counted_id)?;
+            self.repeat_ends_of_silences(source.counted_id)?;
         }
         self.count_all(source.counted_id, source.retention_cutoffs())
     }

@@ -92,14 +92,6 @@ impl WriterRecords {
         });
     }
 
-    /// Returns when the writer last started before the restore point, or 0 if that has no record.
-    fn last_start_ms(&self) -> i64 {
-        self.records
-            .iter()
-            .rfind(|record| record.precedes_restore_point && record.applied.previous.is_none())
-            .map_or(0, |record| record.applied.time_ms.cast_signed())
-    }
-
     pub(super) fn mark_stored(&mut self, sequence: u64, precedes_restore_point: bool) {
         self.final_stored_sequence = self.final_stored_sequence.max(sequence);
         if precedes_restore_point {
@@ -330,7 +322,7 @@ impl<'a> History<'a> {
                 (None, None) => rules.alerts(&AlertScopes::new()),
             };
             series.define_alerts(&definitions, 0, time_ms.cast_signed())?;
-            series.repeat_silences(self.writer.last_start_ms(), self.stored_id)?;
+            series.repeat_ends_of_silences(self.stored_id)?;
             deletable_id_max = self.count_what_fits(series, cutoffs, disk)?;
         } else if series.state()?.is_some() {
             while series.trim_rollups(cutoffs)? > 0 {}

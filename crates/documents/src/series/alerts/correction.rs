@@ -113,6 +113,9 @@ impl Tables<'_> {
                     .any(|own| run.has_lost(own))
             {
                 lookup.want_all(run.span.first.time, run.span.last.time);
+                if let Some(end) = run.span.end {
+                    lookup.want_all(end.time, end.time);
+                }
             }
         }
         neighbours::read(self, state, &mut lookups)?;
@@ -204,7 +207,7 @@ impl Tables<'_> {
             for ((run, lookup), found) in runs.iter().zip(&mut lookups).zip(&successors) {
                 if !found.is_final {
                     let end = run.span.end.unwrap_or(run.span.last).time;
-                    lookup.want_all(end, end);
+                    lookup.want_all(run.span.last.time, end);
                     lookup.want_successor(end, end.saturating_add(distance_ms));
                 }
             }
@@ -246,6 +249,7 @@ struct Successor {
 impl Successor {
     fn among(lookup: Lookup<'_>, run: &Run, distance_ms: i64) -> Self {
         let end = run.span.end.unwrap_or(run.span.last);
+        let is_uncertain = lookup.is_incomplete || !lookup.neighbours.contains(&run.span.last);
         let reading = lookup
             .neighbours
             .into_iter()
@@ -255,8 +259,8 @@ impl Successor {
         let is_near = reading.is_none_or(|next| next.time.saturating_sub(end.time) <= distance_ms);
         Self {
             reading,
-            is_uncertain: lookup.is_incomplete,
-            is_final: is_near || lookup.is_incomplete,
+            is_uncertain,
+            is_final: is_near || is_uncertain,
         }
     }
 }
@@ -274,8 +278,12 @@ impl Run {
 
 /// Removes the deleted readings from a run's span.
 fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
-    let is_exact = run.follows_device_time() && !lookup.is_incomplete;
-    run.is_approximate |= lookup.is_incomplete;
+    // A rebuild or a deletion of series can have moved or removed the rollups that lead to its readings.
+    let is_missing = |own: Reading| !run.has_lost(own) && !lookup.neighbours.contains(&own);
+    let is_incomplete =
+        run.follows_device_time() && (lookup.is_incomplete || run.span.readings().any(is_missing));
+    let is_exact = run.follows_device_time() && !is_incomplete;
+    run.is_approximate |= is_incomplete || alerts.definition(run.definition).is_none();
     match remaining_span(run, lookup.neighbours) {
         Some(span) => {
             let is_excursion = match alerts.definition(run.definition) {
@@ -286,7 +294,7 @@ fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
             };
             run.update(span, is_excursion, alerts);
         }
-        None if lookup.is_incomplete => {}
+        None if is_incomplete => {}
         None => run.cancel(alerts),
     }
 }

@@ -4,17 +4,13 @@ use std::collections::HashMap;
 
 use super::definition::Definition;
 use super::run::Run;
-use super::silence::{Coverage, end_runs, to_reading};
-use super::state::AlertState;
-use super::uncounted::RecentArrivals;
+use super::silence::{end_runs, to_reading};
 use crate::Error;
 use crate::document::Row;
 use crate::series::arrivals::Arrival;
 use crate::series::{Series, State, readings};
 
 const PAGE_ROWS: u64 = 8192;
-/// Each review reads all series, so a long time with short silences is reviewed in longer steps.
-const REVIEWS_MAX: i64 = 1000;
 
 impl Series<'_> {
     /// Applies the definitions and the last correction as the writer did at the time `now`, after
@@ -56,54 +52,12 @@ impl Series<'_> {
         Ok(())
     }
 
-    /// Starts and ends silences by the arrivals of the uncounted documents up to `until`. Once they are
-    /// counted, only the last arrival is known. The broker has run since the time `started_at`.
-    pub fn repeat_silences(self, started_at: i64, until: u64) -> Result<(), Error> {
-        let Some(state) = self.state()? else {
+    /// Ends each silence at its device's first reading in the uncounted documents up to `until`.
+    /// Once they are counted, only the last arrival is known.
+    pub fn repeat_ends_of_silences(self, until: u64) -> Result<(), Error> {
+        let Some(state) = self.state()?.filter(|state| state.alerts().is_some()) else {
             return Ok(());
         };
-        let has_silences = |alerts: &&AlertState| {
-            alerts
-                .definitions()
-                .any(|own| own.condition.silence_ms().is_some())
-        };
-        let Some(alerts) = state.alerts().filter(has_silences) else {
-            return Ok(());
-        };
-        let from = alerts.covered_from().unwrap_or(0).max(started_at);
-        let (_, first_id) = self.write_even_if_full(|tables, _| {
-            tables.read_documents(state.counted_id, until, 1, None)
-        })?;
-        // An id is the arrival time in microseconds.
-        let end = until.cast_signed() / 1000;
-        let mut to = from.max(first_id.cast_signed() / 1000);
-        let step_ms = ((end - to) / REVIEWS_MAX).max(1);
-        let mut recent = RecentArrivals::new(state.counted_id);
-        let mut due = 0;
-        while recent.last_id() < until {
-            let last_id = if to >= end {
-                until
-            } else {
-                to.cast_unsigned() * 1000
-            };
-            self.end_silences(&state, recent.last_id(), last_id)?;
-            while recent.last_id() < last_id {
-                recent.read_page(self, last_id)?;
-            }
-            if from <= end {
-                let coverage = Coverage {
-                    from,
-                    to: to.min(end),
-                };
-                (_, due) = self.review_alerts(coverage, Some(&recent), due, coverage.to)?;
-            }
-            to = due.max(to + step_ms).min(end);
-        }
-        Ok(())
-    }
-
-    /// Ends each silence at its device's first reading in the documents from `after` to `until`.
-    fn end_silences(self, state: &State, after: u64, until: u64) -> Result<(), Error> {
         self.change_alerts(|tables, alerts, _| {
             let mut silences: HashMap<String, Vec<Run>> = HashMap::new();
             for run in tables.open_runs()? {
@@ -113,14 +67,14 @@ impl Series<'_> {
             }
             let revision = alerts.revision;
             let mut ended = Vec::new();
-            let mut after = after;
+            let mut after = state.counted_id;
             while after < until && silences.values().any(|runs| !runs.is_empty()) {
                 let (rows, last) = tables.read_documents(after, until, PAGE_ROWS, None)?;
                 for row in &rows {
-                    let Some(runs) = silences.get_mut(&*readings::topic(row, state)) else {
+                    let Some(runs) = silences.get_mut(&*readings::topic(row, &state)) else {
                         continue;
                     };
-                    for mut run in runs.extract_if(.., |run| ends_silence(row, run, state)) {
+                    for mut run in runs.extract_if(.., |run| ends_silence(row, run, &state)) {
                         let mut end = to_reading(Arrival::from_row(row));
                         end.time = end.time.max(run.span.first.time);
                         run.end_with(end, alerts);
