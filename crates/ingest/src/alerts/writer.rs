@@ -15,6 +15,7 @@ use menzil_documents::sink::Cursor;
 use menzil_model::Sequence;
 
 use super::downtime::INTERRUPTION_MS_MIN;
+use super::recorded::record_silences;
 use super::{AlertStatus, FeedPosition};
 use crate::writer::Target;
 
@@ -97,7 +98,7 @@ impl AlertWriter {
                 .series()?
                 .define_alerts(definitions, cursor.last_id, now)?
             {
-                self.record(target, &state);
+                self.record_with_silences(target, &state)?;
             }
             self.silence_due = 0;
             self.recent = None;
@@ -139,6 +140,21 @@ impl AlertWriter {
         });
         self.state = Some(state.clone());
         target.start_replication();
+    }
+
+    /// Like [`Self::record`], after a change that can have started or ended silences.
+    fn record_with_silences(
+        &mut self,
+        target: &Target<'_>,
+        state: &AlertState,
+    ) -> Result<(), Error> {
+        if let Some(earlier) = &self.state
+            && earlier.last_change != state.last_change
+        {
+            record_silences(target, earlier)?;
+        }
+        self.record(target, state);
+        Ok(())
     }
 
     /// Whether limits are still to be evaluated for uncounted documents up to the cursor.
@@ -224,7 +240,7 @@ impl AlertWriter {
                 target
                     .series()?
                     .review_alerts(coverage, recent, self.silence_due, now)?;
-            self.record(target, &state);
+            self.record_with_silences(target, &state)?;
             self.silence_due = due;
             self.reviewed_id = cursor.last_id;
             self.next_review = Some(

@@ -23,6 +23,7 @@ use menzil_model::{Class, Fact, Name, Position, QueueId, ShardId};
 use super::frame::{Key, Snapshot};
 use super::history::WriterRecords;
 use super::saved::Saved;
+use crate::alerts::recorded::SilenceRecord;
 use crate::applied_rules::AppliedRules;
 
 /// Identifies a backlog in a journal.
@@ -278,6 +279,11 @@ impl Backlogs {
             && let Some(writer) = self.writer(shard, QueueId::backlog(applied.backlog))
         {
             writer.add_rules(index, applied, precedes_restore_point);
+        } else if precedes_restore_point
+            && let Some(record) = SilenceRecord::from_fact(fact)
+            && let Some(writer) = self.writer(shard, QueueId::backlog(record.backlog))
+        {
+            writer.silences.push((index, record.silences));
         }
     }
 

@@ -8,6 +8,7 @@ use menzil_base::config::IngestRule;
 use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_documents::series::Series;
+use menzil_documents::series::alerts::RecordedSilence;
 use menzil_documents::series::correction::{Correction, CorrectionId, Run};
 use menzil_journal::{Disk, OsDisk};
 
@@ -26,6 +27,8 @@ const FREE_SPACE_DIVISOR: u64 = 16;
 #[derive(Default)]
 pub(super) struct WriterRecords {
     records: Vec<Record>,
+    /// The changes of silences before the restore point, with the index of their record.
+    pub(super) silences: Vec<(u64, Vec<RecordedSilence>)>,
     /// The last entry that is known to have been stored at the restore point.
     stored_sequence: u64,
     /// The same at the end of the backup.
@@ -292,10 +295,16 @@ impl<'a> History<'a> {
         }
         match self.recorded_rules(count, u64::MAX) {
             Some(rules) if !precedes_snapshot => {
-                self.apply_last_rules(series, rules, time_ms, disk)
+                self.apply_last_rules(series, rules, time_ms, disk)?;
             }
-            Some(_) | None => Ok(()),
+            Some(_) | None => {}
         }
+        let records = self.writer.silences.iter();
+        let silences: Vec<_> = records
+            .filter(|(index, _)| precedes_snapshot || *index > self.snapshot_index)
+            .flat_map(|(_, silences)| silences)
+            .collect();
+        series.repeat_silences(&silences)
     }
 
     /// Applies the rules whose outcome has no record, as of `time_ms`. The restored server cannot

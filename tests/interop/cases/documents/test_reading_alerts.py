@@ -679,31 +679,30 @@ def test_a_deleted_reading_does_not_end_a_later_excursion(node, sink):
     assert excursions(own.api()) == [["cold/a", at(10), None, 10]]
 
 
-def test_a_restore_finds_the_silences_after_the_copy_of_the_series(node, tmp_path):
+def test_a_restore_has_the_silences_after_the_copy_of_the_series(node, tmp_path):
     own = start(node, alerts=[DEAD])
-
-    def silences():
-        return [(topic, begin, end) for topic, begin, end, _ in excursions(own.api(), "dead") if topic != "cold/ok"]
-
-    def report_until_true(condition):
-        def is_true():
-            send(own, [reading("ok", now(), 4)])
-            return condition()
-
-        until(is_true, pause=0.3)
-
     send(own, [reading("dead", now(), 4), reading("back", now(), 4)])
     documents(own.api())
     with following(own, tmp_path / "backup") as backup:
-        report_until_true(lambda: len(silences()) == 2)
+        until(lambda: len(excursions(own.api(), "dead")) == 2)
+        correct(own.api(), REBUILD)
         send(own, [reading("back", now(), 4)])
-        report_until_true(lambda: len(silences()) == 3)
-        send(own, [reading("ok", now(), 4)])
-        before = silences()
+        until(lambda: len(excursions(own.api(), "dead")) == 3)
+        before = excursions(own.api(), "dead")
         own.stop()
         backup.wait(120)
     restore(own, tmp_path / "backup", "restored")
-    assert silences() == before
+    assert excursions(own.api(), "dead") == before
+
+
+def test_a_deletion_keeps_an_excursion_whose_series_was_deleted(node, sink):
+    own = start(node, sink)
+    send(own, by_minute("a", [9, 12, 10, 327.67, 4]))
+    documents(own.api())
+    correct(own.api(), DELETE_SERIES, {"topic": "cold/a"})
+    correct(own.api(), DELETE, {"filter": {"celsius": 327.67}})
+    until(lambda: [(one["start"], one["end"], one.get("approximate"))
+                   for one in own.api().get(f"{AT}/excursions")["excursions"]] == [(at(0), at(20), True)])
 
 
 def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):

@@ -45,7 +45,7 @@ impl ShardDriver {
         });
     }
 
-    /// Appends the record of the ingest rules that a collection applies, which changes no state of
+    /// Appends a record of what a collection's writer has applied, which changes no state of
     /// the shard. Returns false if the journal has no room for `required_bytes`. Without that size,
     /// the record may use the reserved space.
     pub fn append_applied_rules(
