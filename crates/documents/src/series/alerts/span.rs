@@ -118,11 +118,11 @@ impl Span {
         )
     }
 
-    /// Like [`Self::times`]. If the clock has stopped, the end follows from the arrivals.
+    /// Like [`Self::times`]. If the clock has stood still throughout, the end follows from the arrivals.
     pub(super) fn reported_times(&self) -> (i64, i64) {
         let (start, end) = self.times();
         let stopped_ms = self.stopped_clock_ms();
-        if end == self.last.time && stopped_ms >= STOPPED_MS_MIN {
+        if start == end && stopped_ms >= STOPPED_MS_MIN {
             (start, end + stopped_ms)
         } else {
             (start, end)
