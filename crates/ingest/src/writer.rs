@@ -342,6 +342,7 @@ impl Writer {
                 break;
             }
         }
+        space::report_size(target);
         Ok(())
     }
 }

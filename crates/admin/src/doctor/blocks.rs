@@ -88,8 +88,14 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
             format_count(count, "backlog")
         ),
     };
+    // Only the recent part of a collection is measured.
+    let preposition = if blocked.cause.kind == BacklogKind::Collection {
+        "by"
+    } else {
+        "to"
+    };
     let text = format!(
-        "Publishers to {} are blocked, because {resource} is low and {subject} has grown to \
+        "Publishers to {} are blocked, because {resource} is low and {subject} has grown {preposition} \
          about {}.{forwarded}{others}",
         blocked.backlog.describe(quote),
         format_size(blocked.bytes)

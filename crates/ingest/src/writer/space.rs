@@ -159,6 +159,23 @@ impl Drop for Claim<'_> {
     }
 }
 
+/// Near the disk limit, tells the shard what retention has left of the collection, so that it is not
+/// blamed for the growth of the others in its file.
+pub(super) fn report_size(target: &Target<'_>) {
+    // After an error, the previous size applies until the next trim.
+    if target.rules.deletes_documents()
+        && headroom(target).is_some()
+        && let Ok(collections) = target.sink.collections()
+        && let Some(own) = collections
+            .iter()
+            .find(|own| own.name == target.backlog.collection)
+    {
+        target
+            .shard
+            .set_document_bytes(target.backlog.id, own.count, own.bytes);
+    }
+}
+
 /// The disk of PostgreSQL is not known, and counts as unlimited.
 fn headroom(target: &Target<'_>) -> Option<DiskHeadroom> {
     if target.ingest.store.is_sqlite() {

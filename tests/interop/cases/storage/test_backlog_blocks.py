@@ -246,6 +246,25 @@ def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
     assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, wait_until_stored)[0]
 
 
+def test_a_collection_at_its_retention_is_not_blamed_for_another(node):
+    put_rule(node, "ring", topic="ring", max_documents=2)
+    put_rule(node, "readings", topic="t")
+    publisher, other = node.amqp(confirms=True), node.amqp(confirms=True)
+    leave_headroom(node, 64, 24)
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+
+    def feed_ring(_):
+        settled_publish(other, 1, "amq.topic", "ring", body, PERSISTENT)
+        until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
+
+    assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, feed_ring)[0]
+    for _ in range(10):
+        feed_ring(None)
+    assert [one["object"] for one in until(lambda: findings(node, "publishers_blocked"))] == ["readings"]
+    put_rule(node, "readings", topic="t", max_documents=1)
+    publisher.expect(0, "connection.unblocked")
+
+
 @pytest.mark.parametrize("retention", [{}, {"max_documents": 100_000}])
 def test_a_backlog_that_would_fill_the_disk_as_documents_stays_in_the_journal(node, retention):
     def counts():

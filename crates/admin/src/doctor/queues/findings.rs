@@ -201,7 +201,7 @@ impl ProblemQueue<'_> {
         }
         let keys = r#""max-length":N,"overflow":"reject-publish""#;
         format!(
-            " So that it cannot fill the disk and block all publishers, limit it to N messages: \
+            " So that it cannot use up the space that other queues need, limit it to N messages: \
              {}. It then refuses further ones, which are lost unless their publishers use confirms \
              and retry.",
             remedies::policy_command(self.host.shard, &definition.name, "limit", keys)

@@ -72,6 +72,23 @@ pub(super) struct TrackedBacklog {
 pub(super) struct CollectionShare {
     database_bytes_min: u64,
     received_bytes: u64,
+    /// The smallest and the latest size of its documents, if it has a retention.
+    document_bytes: Option<(u64, u64)>,
+}
+
+impl CollectionShare {
+    pub(super) fn set_document_bytes(&mut self, bytes: u64) {
+        let bytes_min = self.document_bytes.map_or(bytes, |(min, _)| min.min(bytes));
+        self.document_bytes = Some((bytes_min, bytes));
+    }
+
+    /// Returns the size of the received messages that retention has not made room for.
+    fn kept_bytes(&self) -> u64 {
+        let growth = self
+            .document_bytes
+            .map_or(u64::MAX, |(min, bytes)| bytes - min);
+        self.received_bytes.min(growth)
+    }
 }
 
 #[derive(Debug)]
@@ -120,7 +137,7 @@ impl TrackedBacklog {
             share.database_bytes_min = share.database_bytes_min.min(database_bytes);
             // With its indexes, a document takes up to about twice the size of its message.
             measurement.disk_bytes +=
-                (database_bytes - share.database_bytes_min).min(2 * share.received_bytes);
+                (database_bytes - share.database_bytes_min).min(2 * share.kept_bytes());
             // The writer uses memory for as long as new messages keep it behind.
             if self.growth.is_drained {
                 let waiting_bytes = measurement.message_bytes.min(share.received_bytes);
@@ -408,6 +425,7 @@ impl Blocks {
             let share = CollectionShare {
                 database_bytes_min: self.database_bytes,
                 received_bytes: 0,
+                document_bytes: None,
             };
             tracked
                 .collection
@@ -465,6 +483,7 @@ mod tests {
             tracked.collection = Some(Box::new(CollectionShare {
                 database_bytes_min: 0,
                 received_bytes: 1000,
+                document_bytes: None,
             }));
             let measurement = Measurement {
                 message_bytes,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use menzil_model::QueueId;
 
-use super::backlog::{BacklogId, BacklogName, Measurement, message_bytes};
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, message_bytes};
 use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, SizedBacklog};
@@ -80,6 +80,17 @@ impl Shard {
     #[doc(hidden)]
     pub fn set_database_bytes(&mut self, bytes: u64) {
         self.monitoring.blocks.database_bytes = bytes;
+    }
+
+    /// Sets the number and the size of the documents of a collection that has a retention.
+    #[doc(hidden)]
+    pub fn set_document_bytes(&mut self, backlog: QueueId, count: u64, bytes: u64) {
+        let tracked = &mut self.monitoring.blocks.tracked;
+        if let Some(tracked) = tracked.get_mut(&BacklogId::Queue(backlog))
+            && let Some(share) = &mut tracked.collection
+        {
+            share.set_document_bytes(bytes + count * ENTRY_BYTES);
+        }
     }
 
     /// Returns the bytes published to growing queues since the last call.

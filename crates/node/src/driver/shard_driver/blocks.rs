@@ -58,6 +58,14 @@ impl ShardDriver {
         self.state.lock().shard.set_database_bytes(bytes);
     }
 
+    /// See [`Shard::set_document_bytes`].
+    pub fn set_document_bytes(&self, backlog: QueueId, count: u64, bytes: u64) {
+        self.state
+            .lock()
+            .shard
+            .set_document_bytes(backlog, count, bytes);
+    }
+
     /// Whether the virtual host has a quota, or is near a limit of memory or disk space.
     pub fn needs_backlog_review(&self) -> bool {
         self.blocks.needs_review.load(Ordering::Acquire)
