@@ -648,6 +648,15 @@ def test_deleting_error_values_in_range_joins_the_excursions_around_them(node, s
     until(lambda: f"{COLLECTION}:warm:cold/c" in listed(api))
 
 
+def test_a_repeat_does_not_keep_a_deletion_from_joining_excursions(node):
+    own = start(node, drop_repeats=True)
+    readings = [(1, 12), (4, 12), (4, 12), (5, -127), (6, 12), (9, 12), (10, 4)]
+    send(own, [reading("a", at(minute), celsius) for minute, celsius in readings])
+    assert excursions(own.api()) == []
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    until(lambda: excursions(own.api()) == [["cold/a", at(1), at(10), 12]])
+
+
 def test_a_deletion_corrects_thousands_of_excursions(node):
     own = start(node)
     day = [9, 12, 327.67, -127, 10, 11, 327.67, 4]
@@ -688,6 +697,8 @@ def test_a_restore_has_the_silences_after_the_copy_of_the_series(node, tmp_path)
         correct(own.api(), REBUILD)
         send(own, [reading("back", now(), 4)])
         until(lambda: len(excursions(own.api(), "dead")) == 3)
+        own.api().put("ingest-rules/%2F/readings", RULE | {"alerts": [DEAD | {"silent_seconds": 2}]})
+        until(lambda: len(excursions(own.api(), "dead")) == 5)
         before = excursions(own.api(), "dead")
         own.stop()
         backup.wait(120)

@@ -258,9 +258,9 @@ def test_a_collection_at_its_retention_is_not_blamed_for_another(node):
         until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
 
     assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, feed_ring)[0]
-    for _ in range(10):
+    for _ in range(40):
         feed_ring(None)
-    assert [one["object"] for one in until(lambda: findings(node, "publishers_blocked"))] == ["readings"]
+    assert not [event for event in other.inbox if event.name == "connection.blocked" and "'ring'" in event.reason]
     put_rule(node, "readings", topic="t", max_documents=1)
     publisher.expect(0, "connection.unblocked")
 

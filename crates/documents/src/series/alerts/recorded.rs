@@ -3,7 +3,7 @@
 //! A restore finds the excursions of limits in the documents. Silences also depend on when the broker
 //! was running, so the writer records them in the journal.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,15 @@ impl Series<'_> {
         if self.state()?.is_none_or(|state| state.alerts().is_none()) {
             return Ok(());
         }
-        for silences in silences.chunks(SILENCES_PER_TRANSACTION) {
+        // Only the last record of each silence is needed.
+        let mut seen = HashSet::new();
+        let mut latest: Vec<_> = silences
+            .iter()
+            .rev()
+            .filter(|own| seen.insert(identity(&own.run)))
+            .collect();
+        latest.reverse();
+        for silences in latest.chunks(SILENCES_PER_TRANSACTION) {
             let topics: BTreeSet<_> = silences.iter().map(|own| own.run.topic.as_str()).collect();
             let topics = Vec::from_iter(topics);
             let earliest = silences.iter().map(|own| own.run.span.first.time).min();
@@ -111,7 +119,8 @@ impl RecordedSilence {
     }
 }
 
-/// A silence is identified by its alert, its device and the device's last arrival.
-fn identity(run: &Run) -> (String, String, i64) {
-    (run.alert.clone(), run.topic.clone(), run.span.first.id)
+/// A silence in the backup's copy has the id that it had on the server. Runs that the restore has
+/// added can have the same id, but not with the same device and last arrival.
+fn identity(run: &Run) -> (u64, String, i64) {
+    (run.id, run.topic.clone(), run.span.first.id)
 }
