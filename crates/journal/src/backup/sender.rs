@@ -23,7 +23,7 @@ use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::to_usize;
 
 /// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
-/// the disk is full.
+/// the disk is full or they exceed the limit of [`Sender::set_retained_bytes_max`].
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     /// The ID of this backup's pin.
