@@ -25,6 +25,8 @@ pub(crate) struct RefusedMessageLists {
     waiting_messages: BTreeSet<(Sequence, QueueId)>,
     /// The target queues whose waiting messages are being read from disk.
     targets_being_read: Vec<QueueId>,
+    /// Whether [`EXTENDED_WAITING_MESSAGES_MAX`] applies.
+    pub(crate) is_extended: bool,
 }
 
 #[derive(Debug)]
@@ -38,6 +40,8 @@ struct RefusedMessageList {
 /// The number of refused messages, summed over all target queues, at which no more messages are
 /// forwarded.
 const WAITING_MESSAGES_MAX: usize = 65_536;
+/// The same limit for delayed messages, while a backlog is blocked and memory is not short.
+const EXTENDED_WAITING_MESSAGES_MAX: usize = 2_000_000;
 
 /// The maximum number of refused messages for one target queue that are read from disk at once.
 const READ_BATCH_MAX: usize = 256;
@@ -45,7 +49,12 @@ const READ_BATCH_MAX: usize = 256;
 impl RefusedMessageLists {
     /// Returns how many more refused messages may be held, over all target queues.
     pub(crate) fn remaining_capacity(&self) -> usize {
-        WAITING_MESSAGES_MAX.saturating_sub(self.waiting_messages.len())
+        let count_max = if self.is_extended {
+            EXTENDED_WAITING_MESSAGES_MAX
+        } else {
+            WAITING_MESSAGES_MAX
+        };
+        count_max.saturating_sub(self.waiting_messages.len())
     }
 
     pub(crate) fn is_full(&self) -> bool {

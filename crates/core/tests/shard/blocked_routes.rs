@@ -5,7 +5,7 @@ use menzil_model::{ConnectionId, Properties, Table};
 
 use crate::delays::{delay, delayed};
 use crate::sessions::{Clients, clean, lasting};
-use crate::support::{Seen, World};
+use crate::support::{Seen, World, key};
 
 const FLOOD_COUNT: usize = 20;
 
@@ -146,6 +146,26 @@ fn the_full_session_of_a_waiting_bridge_stops_its_publishers() {
         world.publish("amq.topic", "up", "x");
         count += 1;
         assert!(count <= 100, "the session has dropped a message");
+    }
+    assert_eq!(count, 76);
+
+    world.consume(key(1, 1), "full", "worker");
+    let reply = PublishRef {
+        exchange: b"amq.topic",
+        routing_key: b"up",
+        mandatory: false,
+        properties: &[0x10, 0, 2],
+        body: Body::Whole(b"x"),
+    };
+    let worker = ConnectionId(1);
+    loop {
+        let block = world.shard.find_publish_block(worker, (&reply).into());
+        if !world.shard.try_pass_block(worker, &block.unwrap(), Some(1)) {
+            break;
+        }
+        world.publish("amq.topic", "up", "x");
+        count += 1;
+        assert!(count <= 100, "the session has dropped a reply");
     }
     assert!(count > 90);
 }

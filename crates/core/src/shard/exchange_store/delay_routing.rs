@@ -125,6 +125,10 @@ impl Shard {
         if is_paused {
             return;
         }
+        let is_extended = self.extends_wait_lists();
+        if let Some(refused_lists) = self.queues.refused_delayed_messages_mut(store_id) {
+            refused_lists.is_extended = is_extended;
+        }
         let retries_are_done = self.retry_refused_delayed_messages(cx, store_id, &mut budget);
         if retries_are_done {
             self.route_newly_due_messages(cx, store_id, &mut budget);

@@ -7,6 +7,7 @@ use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, is_nearly
 use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
+use super::pressure::Stage;
 use super::stall::StallCredit;
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
@@ -46,11 +47,18 @@ impl PublishBlock {
         self.is_quota || self.cause == Some(BacklogId::Queue(queue))
     }
 
-    /// Returns the block that lets fewer publishes pass. A backlog takes precedence over the quota.
+    /// Returns the block that lets fewer publishes pass. Of two that can be passed, that of a backlog
+    /// takes precedence over the quota.
     pub(crate) fn stricter(first: Option<Self>, second: Option<Self>) -> Option<Self> {
         first.into_iter().chain(second).min_by_key(|block| {
             let exemption = std::cmp::Reverse(block.exemption);
-            (block.is_quota, exemption, block.remaining_bytes > 0)
+            let can_be_passed = block.has_exemptions() || block.reserve_bytes > 0;
+            (
+                can_be_passed,
+                block.is_quota,
+                exemption,
+                block.remaining_bytes > 0,
+            )
         })
     }
 }
@@ -58,10 +66,11 @@ impl PublishBlock {
 impl Shard {
     /// Returns the block that a message of `bytes` meets in a queue of any role.
     pub(crate) fn block_of_queue(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
-        self.block_of_backlog(BacklogId::Queue(id))
+        let block = self
+            .block_of_backlog(BacklogId::Queue(id))
             .or_else(|| self.block_of_dead_letters(id))
-            .or_else(|| self.block_of_first_message(id, bytes))
-            .or_else(|| self.block_of_bridge(id))
+            .or_else(|| self.block_of_first_message(id, bytes));
+        PublishBlock::stricter(self.block_of_bridge(id), block)
     }
 
     /// Records the block that the next incoming message of a bridge meets.
@@ -76,16 +85,26 @@ impl Shard {
     }
 
     /// The acknowledgements of a bridge's outgoing messages can be behind its waiting incoming ones.
-    /// Publishers then wait at the limit of its session, which would otherwise drop messages.
+    /// Publishers then wait before its session would drop messages. The last quarter of the session is
+    /// for the consumers that can end the block.
     fn block_of_bridge(&self, id: QueueId) -> Option<PublishBlock> {
         let mut block = match self.monitoring.blocks.waiting_bridges.get(&id)? {
             Some(cause) => self.block_of_backlog(*cause)?,
             None => self.block_of_quota()?,
         };
-        block.exemption = block.exemption.max(Exemption::Draining);
-        block.remaining_bytes = 0;
         let session = self.queues.by_id.get_or_copy(&id)?;
-        is_nearly_full(&session).then_some(block)
+        block.exemption = if is_nearly_full(&session) {
+            Exemption::Nobody
+        } else {
+            Exemption::Draining
+        };
+        block.remaining_bytes = 0;
+        block.reserve_bytes = 0;
+        let is_in_last_quarter = session.would_exceed_length_limit(
+            session.index.ready_count() / 3,
+            session.ready_size_for_limit() / 3,
+        );
+        (is_in_last_quarter || !block.has_exemptions()).then_some(block)
     }
 
     /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by
@@ -261,6 +280,12 @@ impl Shard {
                 .by_id
                 .get(&id)
                 .is_some_and(|queue| queue.pending_dead_letters.is_none())
+    }
+
+    /// Whether more due messages than usual may wait in memory, so that those behind them can pass.
+    pub(crate) fn extends_wait_lists(&self) -> bool {
+        let blocks = &self.monitoring.blocks;
+        blocks.blocked_count > 0 && blocks.pressure.memory == Stage::Normal
     }
 
     /// Returns whether a will of the size of `added_count` small ones is accepted, because its client

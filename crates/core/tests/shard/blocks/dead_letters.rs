@@ -265,3 +265,23 @@ fn a_work_queue_and_its_retry_queue_do_not_wait_for_each_other() {
     }
     assert_eq!(last_tag, 600);
 }
+
+#[test]
+fn a_delayed_message_passes_very_many_that_wait_for_a_blocked_queue() {
+    let mut world = world_with(&["due", "other"], Pressure::default());
+    delayed(&mut world, "direct");
+    world.bind("due", "x", "due");
+    world.bind("other", "x", "other");
+    let headers = arguments(&[("x-delay", Value::I32(10))]);
+    for _ in 0..70_000 {
+        world.publish_delayed("x", "due", &headers, "x", false);
+    }
+    world.publish_delayed("x", "other", &headers, "last", false);
+    world.shard.set_pressure(LOW_DISK);
+    feed(&mut world, "due", 100);
+    for _ in 0..3 {
+        world.tick(1000);
+    }
+    assert_eq!(world.drain("other"), ["last"]);
+    assert!(review(&mut world).largest[0].holds_back_forwarded);
+}
