@@ -657,6 +657,19 @@ def test_a_repeat_does_not_keep_a_deletion_from_joining_excursions(node):
     until(lambda: excursions(own.api()) == [["cold/a", at(1), at(10), 12]])
 
 
+def test_a_deletion_joins_excursions_after_a_rebuild_with_other_times(node, sink):
+    own = start(node, sink)
+    for device, between in ("a", []), ("b", [(5.5, 4)]):
+        readings = [(1, 12), (4, 12), (5, -127), *between, (6, 12), (9, 12), (10, 4)]
+        send(own, [reading(device, int(at(minute)), celsius) for minute, celsius in readings])
+    assert excursions(own.api()) == []
+    own.api().put("ingest-rules/%2F/readings", RULE | {"time_field": "other"})
+    correct(own.api(), REBUILD)
+    assert excursions(own.api()) == []
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    until(lambda: excursions(own.api()) == [["cold/a", at(1), at(10), 12]])
+
+
 def test_a_deletion_corrects_thousands_of_excursions(node):
     own = start(node)
     day = [9, 12, 327.67, -127, 10, 11, 327.67, 4]

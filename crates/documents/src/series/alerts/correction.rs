@@ -14,7 +14,7 @@ use super::span::Span;
 use super::state::AlertState;
 use super::table::sql_list;
 use crate::Error;
-use crate::document::Row;
+use crate::document::{Row, leaves};
 use crate::series::state::State;
 use crate::series::summary::Reading;
 use crate::series::tables::Tables;
@@ -72,12 +72,7 @@ impl Tables<'_> {
             .map(|row| readings::topic(row, state))
             .collect();
         let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
-        let time = |row| readings::visit(row, state, &mut String::new(), &mut |_, _| {});
-        // A streak has the times of arrival.
-        let earliest = deleted
-            .iter()
-            .map(|row| time(row).min(row.id.cast_signed() / 1000))
-            .min();
+        let earliest = deleted.iter().map(|row| earliest_time(row, state)).min();
         let condition = format!("end_time >= {} AND topic", earliest.unwrap_or(0));
         let mut runs = self.read_runs(&condition, Some(&topics))?;
         runs.retain_mut(|run| {
@@ -157,7 +152,8 @@ impl Tables<'_> {
         let Some(earliest) = unended.last().map(|run| run.span.first.time) else {
             return Ok(());
         };
-        let successors = self.find_successors(state, &unended)?;
+        let mut successors = self.find_successors(state, &unended)?;
+        self.find_successors_by_arrival(state, &unended, &mut successors)?;
         let latest = successors
             .iter()
             .filter_map(|own| Some(own.reading?.time))
@@ -221,6 +217,51 @@ impl Tables<'_> {
         Ok(successors)
     }
 
+    /// After a rebuild with other times, the rollups no longer lead to a run's readings. The next run is
+    /// then its successor if no reading has arrived between them.
+    fn find_successors_by_arrival(
+        &mut self,
+        state: &State,
+        runs: &[Run],
+        successors: &mut [Successor],
+    ) -> Result<(), Error> {
+        let uncertain: Vec<_> = runs
+            .iter()
+            .zip(successors)
+            .filter(|(_, successor)| successor.is_uncertain)
+            .collect();
+        let Some(earliest) = uncertain.iter().map(|(run, _)| run.span.last.time).min() else {
+            return Ok(());
+        };
+        let topics: BTreeSet<_> = uncertain
+            .iter()
+            .map(|(run, _)| run.topic.as_str())
+            .collect();
+        let condition = format!("start_time >= {earliest} AND topic");
+        let later = self.read_runs(&condition, Some(&Vec::from_iter(topics)))?;
+
+        let mut candidates = Vec::new();
+        let mut pairs = Vec::new();
+        for (run, successor) in uncertain {
+            if let Some(next) = run.next_start_among(&later) {
+                let field = run.field.as_deref().unwrap_or_default();
+                pairs.push((
+                    Lookup::new(&run.topic, field, NO_SERIES),
+                    [run.span.last, next],
+                ));
+                candidates.push((successor, next));
+            }
+        }
+        let results = neighbours::are_consecutive(self, state, pairs)?;
+        for ((successor, next), is_consecutive) in candidates.into_iter().zip(results) {
+            if is_consecutive {
+                successor.reading = Some(next);
+                successor.is_uncertain = false;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a lookup in the series of each run.
     fn lookups<'a>(&mut self, runs: &'a [Run]) -> Result<Vec<Lookup<'a>>, Error> {
         let field = |run: &'a Run| run.field.as_deref().unwrap_or_default();
@@ -270,10 +311,34 @@ impl Run {
         self.deleted_ids.contains(&reading.id)
     }
 
+    /// Returns the first reading of the next run of the same alert and device.
+    fn next_start_among(&self, runs: &[Self]) -> Option<Reading> {
+        runs.iter()
+            .filter(|other| other.definition == self.definition && other.topic == self.topic)
+            .filter(|other| other.follows_device_time())
+            .map(|other| other.span.first)
+            .filter(|first| first.supersedes(self.span.last))
+            .min_by_key(|first| first.order())
+    }
+
     /// Whether the run consists of consecutive readings of its series.
     fn follows_device_time(&self) -> bool {
         self.clock.is_none() && self.upload.is_none() && !self.is_streak
     }
+}
+
+/// Returns the earliest time that a run can have for a document. A streak has the time of arrival, and
+/// a run from before a rebuild has the stored time.
+fn earliest_time(row: &Row, state: &State) -> i64 {
+    let mut time = readings::visit(row, state, &mut String::new(), &mut |_, _| {});
+    leaves::for_each_leaf(&row.doc, &mut String::new(), &mut |path, leaf| {
+        if path == "_time"
+            && let Some(stored) = leaf.to_time_ms()
+        {
+            time = time.min(stored);
+        }
+    });
+    time.min(row.id.cast_signed() / 1000)
 }
 
 /// Whether a lookup has a reading, or the one that it repeats. Repeats are in no rollup.

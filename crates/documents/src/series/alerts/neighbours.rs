@@ -106,6 +106,33 @@ pub(super) fn read(
     Ok(())
 }
 
+/// Returns for each lookup whether its two readings are still stored, and none of its series has
+/// arrived between them. This needs no rollups.
+pub(super) fn are_consecutive(
+    tables: &mut Tables<'_>,
+    state: &State,
+    pairs: Vec<(Lookup<'_>, [Reading; 2])>,
+) -> Result<Vec<bool>, Error> {
+    let mut search = Search {
+        tables,
+        state,
+        rows_left: SEARCHED_ROWS_MAX,
+    };
+    let mut results = Vec::new();
+    for (mut lookup, [one, other]) in pairs {
+        let range = IdRange {
+            first: one.id.min(other.id),
+            last: one.id.max(other.id),
+            topics: BTreeSet::from([lookup.topic]),
+        };
+        let mut found = nothing_found(&[&mut lookup]);
+        search.read_documents(&range, &mut found)?;
+        let readings = found.values().flat_map(BTreeMap::values).flatten();
+        results.push(readings.map(|own| own.id).eq([range.first, range.last]));
+    }
+    Ok(results)
+}
+
 fn nothing_found<'a>(lookups: &[&mut Lookup<'a>]) -> Found<'a> {
     let mut found = Found::new();
     for lookup in lookups {
