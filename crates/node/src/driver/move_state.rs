@@ -221,6 +221,10 @@ impl HandoffBudget {
         }
     }
 
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        (u64::from(self.kibibytes_max) - self.kibibytes.available_permits() as u64) * 1024
+    }
+
     /// Reserves `bytes`, or the whole budget if that is smaller. Waits until enough is free.
     pub(crate) async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let count = kibibytes(bytes).min(self.kibibytes_max);

@@ -25,6 +25,7 @@ use menzil_cluster::NodeId;
 use menzil_core::{Pressure, Stage};
 use parking_lot::Mutex;
 
+use super::handoff_memory::HandoffMemory;
 use crate::storage::commit_log::CommitQuota;
 use trim::HeapTrimmer;
 
@@ -359,6 +360,7 @@ pub(crate) struct Watermarks {
     /// When to read the total memory again, because a container may be resized.
     pub(crate) memory_total_refresh_at: Instant,
     pub(crate) trimmer: HeapTrimmer,
+    pub(crate) handoffs: HandoffMemory,
     /// Whether a backlog has been blocked since memory use came near the watermark.
     pub(crate) has_blocked_near_limit: bool,
 }
@@ -392,6 +394,7 @@ impl Watermarks {
             memory_total: 0,
             memory_total_refresh_at: Instant::now(),
             trimmer: HeapTrimmer::new(),
+            handoffs: HandoffMemory::default(),
             has_blocked_near_limit: false,
         }
     }

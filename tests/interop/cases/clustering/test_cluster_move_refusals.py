@@ -189,3 +189,21 @@ def test_an_unfinished_http_request_prevents_a_move():
             "Content-Type": "application/x-ndjson"})
         assert upload.getresponse().status == 200
         assert cluster.leader() is leader and ready(conn) == 1000
+
+
+@pytest.mark.parametrize("memory", ["160MiB", "1GiB"])
+def test_a_move_raises_no_memory_alarm_and_is_refused_if_its_copy_does_not_fit(memory):
+    with Cluster(3, [f"memory_bytes={memory}", "memory_high_watermark=128MiB"]) as cluster:
+        leader, other, _ = cluster
+        move("/", leader)
+        conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        for number in range(140):
+            conn.publish(1, "", "q", bytes([number]) * (1 << 20))
+            assert ready(conn) == number + 1
+        if memory == "1GiB":
+            move("/", other)
+        else:
+            assert "lacks the memory" in other.ctl("move_leader", other.name, code=REFUSED)
+        assert ready(conn) == 140
+        assert not any("alarm raised" in node.log for node in cluster)

@@ -141,6 +141,14 @@ pub(super) fn too_large_reason(node: &Node) -> String {
     )
 }
 
+pub(super) fn low_memory_reason(bytes: u64) -> String {
+    format!(
+        "{} lacks the memory to copy {} MiB of transient messages; consume some, or add memory",
+        menzil_base::host::node_name(),
+        bytes >> 20
+    )
+}
+
 pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {
     let failure = MoveFailure {
         failed_at: Instant::now(),

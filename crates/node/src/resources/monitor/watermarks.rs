@@ -74,7 +74,7 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     let memory_limit = watermarks.memory.bytes(memory_total);
     watermarks.has_blocked_near_limit = node.alarms.is_memory_near_limit()
         && (watermarks.has_blocked_near_limit || node.shards.all().any(|shard| shard.has_blocks()));
-    let alarm_bytes = memory_limit + exempt_bytes(watermarks, memory_limit);
+    let alarm_bytes = memory_limit + exempt_bytes(watermarks, node, memory_limit);
     let disk_free_limit = watermarks.disk.bytes(memory_total);
 
     if let Some(cluster) = &node.cluster {
@@ -111,9 +111,13 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
 }
 
 /// Returns how far memory use may exceed the watermark without an alarm. Blocking all publishers
-/// would free neither the messages of links nor the buffers that the journal keeps after a burst.
-fn exempt_bytes(watermarks: &Watermarks, watermark: u64) -> u64 {
+/// would free neither the messages of links and handoffs, nor the buffers that the journal keeps after
+/// a burst.
+fn exempt_bytes(watermarks: &mut Watermarks, node: &Node, watermark: u64) -> u64 {
     let mut bytes = link_memory::link_bytes(watermark);
+    if watermark >= link_memory::WATERMARK_BYTES_MIN {
+        bytes += watermarks.handoffs.measure(node);
+    }
     // A blocked backlog leaves only the last margin, which can be too small for those buffers.
     if watermark >= link_memory::WATERMARK_BYTES_MIN && watermarks.has_blocked_near_limit {
         bytes += BUFFER_BYTES.saturating_sub(Margins::for_memory(watermark).blocking);
