@@ -435,6 +435,27 @@ def test_a_backlog_with_replaced_times_keeps_its_excursion(node, first):
     assert (one["start"] - first, one["end"] - first, one["peak"]) == (3 * MINUTE, 12 * MINUTE, 15)
 
 
+def approximate_spans(own):
+    found = own.api().get(f"{AT}/excursions")["excursions"]
+    assert all(one["approximate"] for one in found), found
+    return sorted((one["start"], one["end"], one["peak"]) for one in found)
+
+
+def test_a_second_trip_that_is_warm_sooner_than_the_first_is_reported(node):
+    own = start(node)
+    times = [946_684_800_000 + 5 * MINUTE * number for number in range(48)]
+    for warm, peak in (times[30:36], 15), (times[2:20], 14):
+        send(own, [reading("van", one, peak if one in warm else 4) for one in times])
+    assert approximate_spans(own) == [(times[2], times[20], 14), (times[30], times[36], 15)]
+
+
+def test_an_excursion_across_the_limit_on_lateness_is_reported(node):
+    own = start(node, max_lateness_seconds=86400)
+    first = now() - 24 * HOUR - 15 * MINUTE
+    send(own, [reading("van", first + 30 * MINUTE * step, 14 if step in (0, 1) else 4) for step in range(-5, 9)])
+    assert approximate_spans(own) == [(first, first + HOUR, 14)]
+
+
 def test_two_trips_with_a_reset_clock_are_reported_although_the_door_is_open(node):
     own = start(node)
     for minute, celsius in [*enumerate([20] * 7 + [4])] * 2:

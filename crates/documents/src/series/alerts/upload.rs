@@ -128,13 +128,13 @@ impl Upload {
         {
             return true;
         }
+        let is_in_order = span.first.id == self.first_id;
         let has_restarted = is_excursion
             && is_doubtful
-            && span.end.is_some()
             && self.interval > 0
             && self.newest.time == span.last.time
             && time < span.last.time
-            && gap <= 0;
+            && ((gap <= 0 && span.end.is_some()) || (is_in_order && self.is_interrupted));
         let is_too_far = if time < YEAR_2000 {
             gap > UPTIME_GAP_MS_MAX || counts_milliseconds(gap, pause_ms)
         } else {
@@ -167,7 +167,7 @@ impl Upload {
                 self.report = Report::None;
             }
         }
-        if is_doubtful != self.is_newest_doubtful && gap > 3 * self.interval.abs() {
+        if is_doubtful != self.is_newest_doubtful && self.is_step(reading, gap) {
             self.stepped_ms += gap;
         } else if gap < 0 {
             // The reading may lie in what seemed to be a step.
@@ -177,7 +177,30 @@ impl Upload {
         self.newest = reading;
         self.is_newest_doubtful = is_doubtful;
         self.is_doubtful |= is_doubtful;
+        if self.report == Report::Covered && self.regular_times().is_some() {
+            self.report = Report::None;
+        }
         true
+    }
+
+    /// Whether a gap between a usable and an unusable time is a correction of the clock. Without an
+    /// interval to compare with, a short one between two old times is part of a backlog.
+    fn is_step(&self, reading: Reading, gap: i64) -> bool {
+        let is_old = |own: Reading| own.id / 1000 - own.time > GRACE_MS;
+        if self.interval == 0 && is_old(reading) && is_old(self.newest) {
+            gap > UNSET_INTERVAL_MS_MAX
+        } else {
+            gap > 3 * self.interval.abs()
+        }
+    }
+
+    /// Returns the times of the last evenly spaced readings, if they are so many that the series would
+    /// have them in one run, unless they overlap another log.
+    fn regular_times(&self) -> Option<[i64; 2]> {
+        let time = self.newest.time;
+        // The intervals may vary by half.
+        (!self.is_doubtful && self.regular_count >= REGULAR_COUNT_MIN)
+            .then(|| [time, time - (self.regular_count - 1) * self.interval / 2])
     }
 
     fn record_interval(&mut self, interval: i64) {
@@ -251,6 +274,14 @@ impl Upload {
         }
         if self.mixing == Mixing::Certain {
             return other.end.is_none();
+        }
+        if let Some(times) = self.regular_times()
+            && other.end.is_some()
+            && other.last.id != self.newest.id
+        {
+            return times
+                .iter()
+                .all(|time| (other.first.time..=other.last.time).contains(time));
         }
         let ids = || other.readings_out_of_range().map(|reading| reading.id);
         (ids().any(|id| id >= self.first_id) && ids().any(|id| id <= self.newest.id))

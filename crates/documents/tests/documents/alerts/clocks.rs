@@ -511,3 +511,26 @@ fn current_readings_fire_among_a_backlog_at_the_pace_of_a_clock(store: &Store) {
         [("t/1".to_owned(), NOW - 90_000, None, Some(12.0))]
     );
 }
+
+test_on_both_sinks!(a_short_excursion_does_not_hide_a_long_one_in_a_second_log_of_the_same_times);
+fn a_short_excursion_does_not_hide_a_long_one_in_a_second_log_of_the_same_times(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Above(8.0), 300);
+    let time = |number: i64| START + 5 * number * MINUTE;
+    for (device, batch_size) in [(0, 1), (1, 48)] {
+        for (offset, warm, peak) in [(7000, 10..14, 15), (0, 5..41, 14)] {
+            let value = |number| if warm.contains(&number) { peak } else { 4 };
+            let log: Vec<_> = (0..48)
+                .map(|number| (device, time(number) + offset, value(number)))
+                .collect();
+            for batch in log.chunks(batch_size) {
+                collection.append(NOW, batch);
+            }
+        }
+        let long = (format!("t/{device}"), time(5), Some(time(41)), Some(14.0));
+        assert!(
+            collection.outlines().contains(&long),
+            "{:?}",
+            collection.outlines()
+        );
+    }
+}
