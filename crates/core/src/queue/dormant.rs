@@ -19,7 +19,7 @@ use menzil_model::fact::{QueueDefinition, Will};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, QueueId, Table};
 
-use self::entries::{DormantEntries, ENTRIES_MAX};
+use self::entries::{DormantEntries, entries_max};
 use super::{Queue, Settings};
 use crate::memory::IndexMemoryBudget;
 use crate::mqtt::{
@@ -238,7 +238,7 @@ impl Queue {
             return false;
         };
         let can_keep_entries = || {
-            index.len() <= ENTRIES_MAX
+            index.len() <= entries_max(self.definition.id)
                 && index
                     .head()
                     .is_some_and(|head| session.can_be_dormant_with_entries(head.sequence))

@@ -10,14 +10,18 @@
 
 use std::num::NonZeroU64;
 
+use menzil_model::QueueId;
 use menzil_model::wire::{Reader, Writer as _};
 
 use super::DormantBacklog;
 use crate::queue::index::SavedPages;
 use crate::queue::{ArrivalTimes, Queue, QueueItem};
 
-/// A session with more entries than this never becomes dormant.
-pub(super) const ENTRIES_MAX: u64 = 1000;
+/// Returns the most entries with which a session can be dormant. It differs between sessions, so that
+/// one broadcast does not enlarge them all at once.
+pub(super) fn entries_max(session: QueueId) -> u64 {
+    1000 + session.0 % 500
+}
 
 /// After this many appended entries, the next one rebuilds the queue. That packs the entries, and
 /// limits the work of each rebuild.
@@ -114,8 +118,8 @@ impl DormantEntries {
         }
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.appended_count < APPENDED_MAX && u64::from(self.count) < ENTRIES_MAX
+    pub(super) fn has_room(&self, session: QueueId) -> bool {
+        self.appended_count < APPENDED_MAX && u64::from(self.count) < entries_max(session)
     }
 
     /// Adds an entry that arrived in this second, which requires [`DormantEntries::has_room`].

@@ -5,7 +5,7 @@
 
 use menzil_model::fact::Entry;
 
-use super::{Client, DormantEntries, DormantSession};
+use super::{Client, DormantSession};
 use crate::mqtt::DeliveryFlags;
 use crate::queue::{DeliveryOrder, QueueItem, mqtt_session_sequence};
 
@@ -46,7 +46,7 @@ impl DormantSession {
         let entries = self.entries();
         let is_covered = |at| entries.is_some_and(|entries| entries.timer_covers_expiry(now, at));
         entry.durable
-            && entries.is_none_or(DormantEntries::has_room)
+            && entries.is_none_or(|entries| entries.has_room(self.id))
             && entry.expires_at.is_none_or(is_covered)
     }
 
@@ -54,7 +54,9 @@ impl DormantSession {
     pub(crate) fn append(&mut self, item: &QueueItem, second: u32) -> bool {
         let is_possible = item.durable
             && item.is_journaled()
-            && self.entries().is_none_or(DormantEntries::has_room);
+            && self
+                .entries()
+                .is_none_or(|entries| entries.has_room(self.id));
         if is_possible
             && let Client::Offline {
                 next_sequence,

@@ -173,12 +173,18 @@ impl Measurement {
         let message_bytes = message_bytes(queue);
         let stream = queue.role.stream();
         let has_consumer = stream.is_none() && queue.has_consumer_or_mqtt_client();
+        // An offline session must not seem to shrink when it stops being dormant.
+        let memory_bytes_min = if queue.role.session().is_some() && !has_consumer {
+            index.len() * DORMANT_ENTRY_BYTES
+        } else {
+            0
+        };
         Self {
             message_bytes,
             message_count: index.len(),
             disk_bytes: (message_bytes + index.len() * ENTRY_BYTES).saturating_sub(memory_bytes)
                 + key_bytes,
-            memory_bytes: memory_bytes + key_bytes,
+            memory_bytes: memory_bytes.max(memory_bytes_min) + key_bytes,
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,
