@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
-use menzil_core::{BacklogKind, QueueView, Resource};
+use menzil_core::{BacklogKind, BacklogName, QueueView, Resource};
 use menzil_ingest::Ingest;
 use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
@@ -26,6 +26,9 @@ const HOLDERS_MAX: usize = 3;
 const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 /// A volume should have room for this many segments of the journal.
 const SEGMENTS_MIN: u64 = 8;
+
+/// A smaller backlog is listed only if it is a queue.
+const BACKLOG_BYTES_MIN: u64 = 1 << 20;
 
 /// When each active alarm was first seen, by its name.
 #[derive(Default)]
@@ -83,7 +86,7 @@ impl LargestQueues {
     fn describe(&self, node: &Node, resource: Resource) -> String {
         let mut largest = match resource {
             Resource::Memory => self.largest_in_memory(node),
-            Resource::Disk => self.by_disk.clone(),
+            Resource::Disk => self.largest_on_disk(node),
         };
         insert_blocked_backlogs(&mut largest, node, resource);
         if largest.is_empty() {
@@ -99,6 +102,19 @@ impl LargestQueues {
             ""
         };
         format!(" The largest{scope}: {}.", holders.join(", "))
+    }
+
+    /// Adds the largest backlog of each virtual host. It may be no queue, or consist mostly of headers.
+    fn largest_on_disk(&self, node: &Node) -> Vec<(u64, String)> {
+        let mut largest = self.by_disk.clone();
+        for shard in node.shards.all() {
+            if let Some((backlog, bytes)) = shard.largest_backlog()
+                && bytes >= BACKLOG_BYTES_MIN
+            {
+                insert_backlog(&mut largest, &shard.name, &backlog, bytes);
+            }
+        }
+        largest
     }
 
     /// Returns the queues and connections that use the most memory.
@@ -127,17 +143,35 @@ impl LargestQueues {
 fn insert_blocked_backlogs(largest: &mut Vec<(u64, String)>, node: &Node, resource: Resource) {
     for shard in node.shards.all() {
         for blocked in shard.block_report().largest {
-            let is_queue = matches!(
-                blocked.cause.kind,
-                BacklogKind::Queue | BacklogKind::Stream | BacklogKind::SharedSubscription
-            );
-            if !is_queue && blocked.resource == resource && blocked.cause == blocked.backlog {
-                let name = blocked.cause.describe(|name| quoted(name));
-                insert_if_largest(largest, blocked.bytes, || {
-                    format!("{name} in {}", quoted(&shard.name))
-                });
+            if blocked.resource == resource && blocked.cause == blocked.backlog {
+                insert_backlog(largest, &shard.name, &blocked.cause, blocked.bytes);
             }
         }
+    }
+}
+
+/// Adds a backlog, unless it is listed with about that size already.
+fn insert_backlog(
+    largest: &mut Vec<(u64, String)>,
+    vhost: &Name,
+    backlog: &BacklogName,
+    bytes: u64,
+) {
+    let mut backlog = backlog.clone();
+    if matches!(
+        backlog.kind,
+        BacklogKind::Stream | BacklogKind::SharedSubscription
+    ) {
+        backlog.kind = BacklogKind::Queue;
+    }
+    let name = format!(
+        "{} in {}",
+        backlog.describe(|name| quoted(name)),
+        quoted(vhost)
+    );
+    largest.retain(|(listed_bytes, listed)| *listed != name || *listed_bytes > bytes / 2);
+    if largest.iter().all(|(_, listed)| *listed != name) {
+        insert_if_largest(largest, bytes, || name);
     }
 }
 

@@ -424,3 +424,14 @@ def test_a_slow_backup_fails_before_it_raises_the_alarm(node, tmp_path):
             assert node.watermarks()["alarms"] == []
         backup.send_signal(signal.SIGCONT)
         assert backup.wait(60) == 1
+
+
+def test_the_doctor_lists_delayed_messages_and_their_headers_among_the_largest(node):
+    conn = node.amqp(confirms=True)
+    leave_headroom(node, 2048, 1900)
+    conn.call(1, "exchange.declare", exchange="later", type="x-delayed-message", durable=True,
+              arguments={"x-delayed-type": "fanout"})
+    for _ in range(200):
+        settled_publish(conn, 1, "later", "", b"x", PERSISTENT | {"headers": {"x-delay": 3_600_000, "h": "x" * 65536}})
+    leave_headroom(node, 64, 16)
+    until(lambda: "exchange 'later' in '/' (12 MiB)" in json.dumps(findings(node, "low_limit")), "the finding")

@@ -408,7 +408,7 @@ impl Shard {
 
     /// Returns the size of the messages in one slice of slots, and the largest backlog among them.
     /// The first slice includes retained messages.
-    fn measure_slice(&self, start: usize) -> (u64, SizedBacklog) {
+    pub(super) fn measure_slice(&self, start: usize) -> (u64, SizedBacklog) {
         let queues = &self.queues.by_id;
         let resident = queues
             .values_in_slots(start, QUEUES_PER_SCAN)

@@ -5,7 +5,7 @@
 
 use menzil_model::QueueId;
 
-use super::backlog::{BacklogId, Measurement};
+use super::backlog::{BacklogId, BacklogName, Measurement};
 use super::blocks::TrackedBacklog;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::Resource;
@@ -38,6 +38,20 @@ impl Shard {
             }
         }
         Some(backlogs)
+    }
+
+    /// Returns the name and the size of the largest backlog of any kind, among the [`QUEUES_PER_SCAN`]
+    /// slots from `start`. Returns `None` past the last slot.
+    #[doc(hidden)]
+    pub fn largest_backlog(&self, start: usize) -> Option<(BacklogName, u64)> {
+        if start > self.queues.by_id.slot_count() {
+            return None;
+        }
+        let (_, largest) = self.measure_slice(start);
+        Some((
+            BacklogName::of(&self.queues.by_id, largest.id)?,
+            largest.bytes,
+        ))
     }
 
     /// Blocks a backlog for its disk space. The block ends like any other.

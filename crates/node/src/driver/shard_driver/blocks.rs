@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
-    BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard, Weights,
+    BacklogName, BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard,
+    Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -116,6 +117,14 @@ impl ShardDriver {
             .step_by(QUEUES_PER_SCAN)
             .map_while(move |start| self.inspect(|shard| shard.large_backlogs(start, are_drained)))
             .flatten()
+    }
+
+    /// Returns the largest backlog of any kind, with the size of its messages and their properties.
+    pub fn largest_backlog(&self) -> Option<(BacklogName, u64)> {
+        (0..)
+            .step_by(QUEUES_PER_SCAN)
+            .map_while(|start| self.inspect(|shard| shard.largest_backlog(start)))
+            .max_by_key(|(_, bytes)| *bytes)
     }
 
     pub(crate) fn block_backlog(&self, queue: QueueId) {
