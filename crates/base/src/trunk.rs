@@ -31,6 +31,7 @@ use self::mux::Mux;
 use crate::combiner::Combiner;
 
 pub use substream::{CorkGuard, InputEnd, Substream};
+pub use window::limit_shared_bytes;
 
 /// This much queued output is written at once, because waiting for more would save little.
 const BATCH_BYTES: usize = 32 << 10;

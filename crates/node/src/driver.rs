@@ -153,6 +153,11 @@ pub struct Node {
 impl Node {
     /// Lists a connection until [`Node::remove_connection`].
     pub fn add_connection(&self, connection: &Arc<ConnectionHandle>) {
+        if !connection.protocol.is_mqtt() {
+            self.subscriber_memory
+                .consumer_connections
+                .fetch_add(1, Ordering::Relaxed);
+        }
         let mut connections = self.connections.lock();
         connections.insert(connection.id, Arc::clone(connection));
         if let Some(cluster) = &self.cluster
@@ -179,7 +184,11 @@ impl Node {
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
     pub fn remove_connection(&self, connection: &ConnectionHandle) {
         let mut connections = self.connections.lock();
-        connections.remove(&connection.id);
+        if connections.remove(&connection.id).is_some() && !connection.protocol.is_mqtt() {
+            self.subscriber_memory
+                .consumer_connections
+                .fetch_sub(1, Ordering::Relaxed);
+        }
         if let Some(cluster) = &self.cluster
             && connection.tunnel_origin.is_some()
         {
@@ -267,13 +276,12 @@ impl Node {
     }
 
     /// Returns how many bytes of deliveries must be sent before credit is returned. That is half of
-    /// the credit, or less for MQTT once the credit of subscribers has been reduced.
+    /// the lowest credit so far, because a connection would stall if this exceeded its credit.
     fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
-        let half_credit = self.settings.delivery_credit_bytes.0 / 2;
-        match self.subscriber_memory.credit_batch_bytes() {
-            Some(reduced_bytes) if connection.protocol.is_mqtt() => reduced_bytes.min(half_credit),
-            _ => half_credit,
-        }
+        let reduction_bytes = self
+            .subscriber_memory
+            .reduction_bytes_max(connection.protocol.is_mqtt());
+        (self.settings.delivery_credit_bytes.0 - reduction_bytes) / 2
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.

@@ -4,12 +4,14 @@
 //! The first limit bounds the receiver's memory. Sent bytes are *unread* until the receiver reports
 //! that it has read them. A substream's *window* is the number of unread bytes that it may have,
 //! and its *credit* is the unused part of the window. The window consists of a reserved 32 KiB,
-//! plus 1/32 of the free part of a shared 32 MiB. Because of the reserved part, stalled substreams
-//! never stop the others.
+//! plus 1/32 of the free part of up to 32 MiB that are shared. Because of the reserved part,
+//! stalled substreams never stop the others.
 //!
 //! The second limit shares the socket fairly. The *backlog* is the output that waits for the
 //! socket. While the backlog is large, a substream may queue only one small frame at a time. A
 //! quiet substream therefore waits for at most one such frame from each busy substream.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use super::frame::Output;
 
@@ -31,6 +33,14 @@ const BACKLOG_BYTES_MAX: u64 = 8 << 20;
 pub(super) const CONTROL_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of substreams on one trunk. Further ones are reset.
 pub(super) const SUBSTREAMS_MAX: usize = 1 << 20;
+
+/// The part of [`SHARED_BYTES`] that each trunk of this process may use.
+static USABLE_SHARED_BYTES: AtomicUsize = AtomicUsize::new(SHARED_BYTES);
+
+/// Limits the unread bytes that the substreams of each trunk share, for a node with little memory.
+pub fn limit_shared_bytes(bytes: usize) {
+    USABLE_SHARED_BYTES.store(bytes.min(SHARED_BYTES), Relaxed);
+}
 
 /// Why a substream cannot write.
 pub(super) enum WaitReason {
@@ -58,8 +68,10 @@ impl Window {
         shared_bytes_used: usize,
         output: &Output,
     ) -> Result<usize, WaitReason> {
-        let window_bytes =
-            RESERVED_BYTES + SHARED_BYTES.saturating_sub(shared_bytes_used) / SHARE_DIVISOR;
+        let free_bytes = USABLE_SHARED_BYTES
+            .load(Relaxed)
+            .saturating_sub(shared_bytes_used);
+        let window_bytes = RESERVED_BYTES + free_bytes / SHARE_DIVISOR;
         let credit = window_bytes.saturating_sub(self.unread_bytes);
         let backlog = output.end_position() - output.sent_position;
         if self.is_disabled {

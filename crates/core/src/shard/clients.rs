@@ -33,6 +33,7 @@ pub(crate) struct Clients {
     pub(crate) last_channel: Option<(ChannelKey, SlotIndex)>,
     pub(crate) consumers: SlotMap<ConsumerId, Consumer>,
     pub(crate) next_consumer: u64,
+    pub(crate) withheld_credit: WithheldCredit,
     /// `UnackedLimits::holder_max`, while unacknowledged deliveries are limited to save memory.
     pub(crate) unacked_holder_max: Option<u64>,
     /// The channels that consume direct replies, by reply-to name.
@@ -63,6 +64,7 @@ impl Clients {
             last_channel: None,
             consumers: SlotMap::default(),
             next_consumer: 1,
+            withheld_credit: WithheldCredit::default(),
             unacked_holder_max: None,
             reply_consumers: Map::default(),
             blocked_channels: Vec::new(),
@@ -123,6 +125,26 @@ impl Clients {
     }
 }
 
+/// The values of [`Connection::withheld_credit`].
+#[derive(Debug, Default)]
+pub(crate) struct WithheldCredit {
+    pub(crate) of_sessions: i64,
+    pub(crate) of_others: i64,
+}
+
+impl WithheldCredit {
+    /// Other clients within the process, such as shovels, limit their credit themselves.
+    pub(crate) fn of(&self, id: ConnectionId, has_session: bool) -> i64 {
+        if has_session {
+            self.of_sessions
+        } else if id.is_in_process() {
+            0
+        } else {
+            self.of_others
+        }
+    }
+}
+
 /// A shard's state for one connection.
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -138,8 +160,10 @@ pub(crate) struct Connection {
     /// The cluster node that the client is connected to.
     pub(crate) node: u64,
     /// Bytes that deliveries may still add to the connection's send buffer. Deliveries stop while
-    /// this is zero or negative.
+    /// this does not exceed `withheld_credit`.
     pub(crate) credit: i64,
+    /// The part of the credit that deliveries may not use, because many connections share the memory.
+    pub(crate) withheld_credit: i64,
     /// Whether deliveries to the connection are paused, regardless of its credit.
     /// `Shard::pause_deliveries` sets this.
     pub(crate) is_paused: bool,
@@ -160,7 +184,16 @@ impl Connection {
     /// The credit that deliveries to consumers and subscriptions may use.
     #[inline]
     pub(crate) fn delivery_credit(&self) -> i64 {
-        if self.is_paused { 0 } else { self.credit }
+        if self.is_paused {
+            0
+        } else {
+            self.usable_credit()
+        }
+    }
+
+    #[inline]
+    pub(crate) fn usable_credit(&self) -> i64 {
+        self.credit - self.withheld_credit
     }
 
     /// Deducts outgoing bytes from the connection's flow-control credit.

@@ -1,14 +1,14 @@
-//! The memory that slow MQTT subscribers may hold, derived from the memory watermark.
+//! The memory that slow subscribers and consumers may hold, derived from the memory watermark.
 //!
 //! It has two parts: QoS 0 messages queued in sessions, which are dropped beyond their limit, and
 //! the output buffers of connections. A connection's *credit* is the number of bytes that may wait
 //! in its buffer, and shrinks when there are many connections.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
-/// The least delivery credit of an MQTT connection.
+/// The least delivery credit of a connection.
 pub(crate) const CREDIT_BYTES_MIN: u64 = 16 << 10;
 
 /// A virtual host's limit is at least this fraction of the pool, whatever the others use.
@@ -22,21 +22,31 @@ pub(crate) struct SubscriberMemory {
     pub(crate) pool_bytes: AtomicU64,
     /// The sum of all [`ShardShare::queued_bytes`].
     pub(crate) queued_bytes: AtomicU64,
-    /// Whether the credit of connections has ever been reduced.
-    pub(crate) has_reduced_credit: AtomicBool,
+    /// The most by which each part of [`Credit`] has ever been reduced.
+    pub(crate) session_reduction_bytes_max: AtomicU64,
+    pub(crate) consumer_reduction_bytes_max: AtomicU64,
+    /// The number of connections whose protocol has no MQTT sessions.
+    pub(crate) consumer_connections: AtomicU64,
     /// The sessions without a socket, such as those of bridges. They get credit like connections.
     pub(crate) in_process_sessions: AtomicU64,
-    /// The amount by which all virtual hosts reduce the credit of their connections. The lock is
-    /// held while a change is applied.
-    pub(crate) credit_reduction_bytes: Mutex<u64>,
+    /// The credit in all virtual hosts, once it is set. The lock is held while a change is applied.
+    pub(crate) credit: Mutex<Option<Credit>>,
+}
+
+/// The credit of the connections with and without an MQTT session. It is divided separately, so that
+/// many devices do not slow down the few workers behind them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Credit {
+    pub(crate) session_bytes: u64,
+    pub(crate) consumer_bytes: u64,
 }
 
 /// One virtual host's share of the subscriber memory.
 #[derive(Default)]
 pub(crate) struct ShardShare {
     pub(crate) queued_bytes: AtomicU64,
-    /// By how much the credit of its MQTT connections is reduced.
-    pub(crate) credit_reduction_bytes: AtomicU64,
+    /// The credit of its connections, once it is set.
+    pub(crate) credit: Mutex<Option<Credit>>,
 }
 
 impl SubscriberMemory {
@@ -57,11 +67,12 @@ impl SubscriberMemory {
         }
     }
 
-    /// Returns how many bytes an MQTT connection sends before it returns credit, or `None` for the
-    /// default. Once credit has been reduced, the small batch size stays in effect, because a
-    /// connection would stall if its batch size exceeded its credit.
-    pub(crate) fn credit_batch_bytes(&self) -> Option<u64> {
-        let is_reduced = self.has_reduced_credit.load(Relaxed);
-        is_reduced.then_some(CREDIT_BYTES_MIN / 2)
+    /// Returns the most by which a connection's credit has ever been reduced.
+    pub(crate) fn reduction_bytes_max(&self, has_session: bool) -> u64 {
+        if has_session {
+            self.session_reduction_bytes_max.load(Relaxed)
+        } else {
+            self.consumer_reduction_bytes_max.load(Relaxed)
+        }
     }
 }

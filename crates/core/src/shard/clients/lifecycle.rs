@@ -295,6 +295,7 @@ impl Clients {
             // In a cluster, the client's node is set after the connection has opened.
             node: 0,
             credit,
+            withheld_credit: self.withheld_credit.of(connection, false),
             is_paused: false,
             dispatch_count: 0,
             channels: BTreeSet::new(),

@@ -33,10 +33,10 @@ impl Shard {
         let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
         };
-        let was_blocked = connection.credit <= 0;
+        let was_blocked = connection.usable_credit() <= 0;
         let credit = connection.credit.saturating_add(bytes);
         connection.credit = credit.min(saturating_i64(self.settings.credit_bytes));
-        let is_unblocked = was_blocked && connection.credit > 0;
+        let is_unblocked = was_blocked && connection.usable_credit() > 0;
         if !is_unblocked {
             return;
         }
@@ -67,6 +67,55 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.add_flow_credit(&mut cx, id, bytes);
         self.process_pending_work(&mut cx);
+    }
+
+    /// Limits the bytes that wait in the send buffer of each MQTT connection to less than
+    /// [`crate::ShardSettings::credit_bytes`].
+    pub fn set_session_credit(
+        &mut self,
+        now: u64,
+        credit_bytes: u64,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        self.clients.withheld_credit.of_sessions =
+            saturating_i64(self.settings.credit_bytes.saturating_sub(credit_bytes));
+        self.apply_withheld_credit(&mut Context { now, log, effects });
+    }
+
+    /// Like [`Shard::set_session_credit`], for the connections of the other protocols.
+    #[doc(hidden)]
+    pub fn set_consumer_credit(
+        &mut self,
+        now: u64,
+        credit_bytes: u64,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        self.clients.withheld_credit.of_others =
+            saturating_i64(self.settings.credit_bytes.saturating_sub(credit_bytes));
+        self.apply_withheld_credit(&mut Context { now, log, effects });
+    }
+
+    fn apply_withheld_credit(&mut self, cx: &mut Context<'_>) {
+        let ids: Vec<_> = self.clients.connections.iter().map(|(id, _)| *id).collect();
+        for id in ids {
+            let Some(connection) = self.clients.connections.get_mut(&id) else {
+                continue;
+            };
+            let withheld = self
+                .clients
+                .withheld_credit
+                .of(id, connection.session.is_some());
+            let freed = connection.withheld_credit - withheld;
+            connection.withheld_credit = withheld;
+            if freed > 0 {
+                // Granting the freed part schedules the queues that have waited for it.
+                connection.credit -= freed;
+                self.add_flow_credit(cx, id, freed);
+            }
+        }
+        self.process_pending_work(cx);
     }
 
     /// Stops or resumes all deliveries to a connection. Its messages wait as they do for a slow
@@ -113,7 +162,7 @@ impl Shard {
         // balance aside while this queue delivers with its reservation; it is restored below.
         let unreserved_credit = std::mem::replace(
             &mut connection.credit,
-            saturating_i64(reservation.credit_bytes),
+            saturating_i64(reservation.credit_bytes) + connection.withheld_credit,
         );
         let mut was_prefetch_exhausted = false;
         if let Some(channel) = self.clients.channels.get_mut(&key) {
@@ -129,7 +178,8 @@ impl Shard {
             self.clients.schedule_channel_queues(&mut self.queues, key);
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
-            let unused_credit = std::mem::replace(&mut connection.credit, unreserved_credit);
+            let unused_credit = connection.usable_credit();
+            connection.credit = unreserved_credit;
             self.add_flow_credit(cx, key.connection, unused_credit);
         }
     }
@@ -232,7 +282,7 @@ impl Clients {
             .content_memory
             .disk_read_batch_bytes()
             .min(ready_bytes)
-            .min(u64::try_from(connection.credit).unwrap_or(0))
+            .min(u64::try_from(connection.usable_credit()).unwrap_or(0))
             .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
         connection.spend_flow_credit(credit_bytes);
         let reservation = CreditReservation {

@@ -90,7 +90,7 @@ impl DeliveryTarget<'_> {
         let count_max = usize::try_from(count_max).map_or(RUN_MESSAGES_MAX, |count_max| {
             count_max.min(RUN_MESSAGES_MAX)
         });
-        let credit = u64::try_from(self.connection.credit)
+        let credit = u64::try_from(self.connection.usable_credit())
             .ok()?
             .min(RUN_CREDIT_BYTES);
         // Each message is paired with the journal index that must be committed before it is sent.

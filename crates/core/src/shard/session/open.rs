@@ -108,7 +108,7 @@ impl Shard {
         };
         if let Some(state) = self.clients.connections.get_by_slot_mut(slot, connection) {
             state.session = Some(session_ref);
-            state.spend_flow_credit(self.sessions.qos0.withheld_flow_credit_bytes());
+            state.withheld_credit = self.clients.withheld_credit.of_sessions;
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.queues.session_mut(session_ref) {

@@ -12,16 +12,14 @@
 use std::collections::BTreeMap;
 
 use menzil_model::fact::{Ranges, RemovalReason};
-use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
+use menzil_model::{Fact, QueueId, Sequence};
 
-use crate::api::Context;
+use crate::Log;
 use crate::mqtt::{DeliveryFlags, SharedSubscriptionGroup};
 use crate::queue::{Queue, QueueItem, sequence_range_ignoring_flags};
 use crate::shard::Shard;
 use crate::shard::clients::Clients;
-use crate::shard::deliver::fairness::saturating_i64;
 use crate::shard::queues::Queues;
-use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 256;
@@ -59,9 +57,6 @@ pub(crate) struct Qos0Backlogs {
     /// True while messages are dropped for the QoS 0 memory limit, so that the discard is reported
     /// with that reason.
     pub(crate) is_dropping: bool,
-    /// Bytes subtracted from every MQTT connection's flow-control credit, to keep its send buffer
-    /// smaller.
-    withheld_credit_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -185,10 +180,6 @@ impl Qos0Backlogs {
             self.bytes -= backlog.bytes;
         }
     }
-
-    pub(super) fn withheld_flow_credit_bytes(&self) -> u64 {
-        self.withheld_credit_bytes
-    }
 }
 
 impl Shard {
@@ -200,35 +191,6 @@ impl Shard {
     /// Sets the limit for [`Shard::qos0_bytes`], which [`Shard::finish`] enforces.
     pub fn set_qos0_bytes_max(&mut self, bytes_max: u64) {
         self.sessions.qos0.bytes_max = Some(bytes_max);
-    }
-
-    /// Limits the bytes that wait in the send buffer of each MQTT connection to less than
-    /// [`crate::ShardSettings::credit_bytes`].
-    pub fn set_session_credit(
-        &mut self,
-        now: u64,
-        credit_bytes: u64,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        let mut cx = Context { now, log, effects };
-        let reserved = self.settings.credit_bytes.saturating_sub(credit_bytes);
-        let before = std::mem::replace(&mut self.sessions.qos0.withheld_credit_bytes, reserved);
-        let ids: Vec<ConnectionId> = self
-            .clients
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.session.is_some())
-            .map(|(id, _)| *id)
-            .collect();
-        for id in ids {
-            if reserved < before {
-                self.add_flow_credit(&mut cx, id, saturating_i64(before - reserved));
-            } else if let Some(connection) = self.clients.connections.get_mut(&id) {
-                connection.spend_flow_credit(reserved - before);
-            }
-        }
-        self.process_pending_work(&mut cx);
     }
 
     /// Drops QoS 0 messages if they exceed their limit.

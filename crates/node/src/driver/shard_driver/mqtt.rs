@@ -8,6 +8,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use crate::resources::subscriber_memory::Credit;
 use crate::storage::commit_log::NotLeader;
 use bytes::Bytes;
 use menzil_base::log;
@@ -91,11 +92,12 @@ impl ShardDriver {
         }
     }
 
-    /// Limits the bytes that may wait in the send buffer of each MQTT connection.
-    pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
+    /// Limits the bytes that may wait in the send buffer of each connection.
+    pub(crate) fn set_credit(&self, node: &Node, credit: Credit) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, mut effects, log) = batch.parts(flush_list);
-            shard.set_session_credit(effects.now_ms, credit_bytes, log, &mut effects);
+            shard.set_session_credit(effects.now_ms, credit.session_bytes, log, &mut effects);
+            shard.set_consumer_credit(effects.now_ms, credit.consumer_bytes, log, &mut effects);
         });
     }
 

@@ -1,4 +1,4 @@
-//! Derives the memory limits of slow MQTT subscribers from the memory watermark.
+//! Derives the memory limits of slow subscribers and consumers from the memory watermark.
 //!
 //! There are two limits. The *pool* is the memory for QoS 0 messages that are queued in sessions. A
 //! connection's *credit* is the number of bytes that may wait in its output buffer.
@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::driver::Node;
-use crate::resources::subscriber_memory::CREDIT_BYTES_MIN;
+use crate::resources::subscriber_memory::{CREDIT_BYTES_MIN, Credit};
 
 /// Adjusts the limits to the last memory reading. Blocks the thread.
 pub(crate) fn adjust_limits(node: &Node) {
@@ -28,6 +28,8 @@ pub(crate) fn adjust_limits(node: &Node) {
     memory.pool_bytes.store(pool_bytes, Relaxed);
 
     divide_credit(node, CreditChange::Any);
+    // A node has several trunks, and its relays keep a copy of what the leader has not read.
+    menzil_base::trunk::limit_shared_bytes(usize::try_from(watermark / 64).unwrap_or(usize::MAX));
     for shard in node.shards.all() {
         if shard.subscriber_share.queued_bytes.load(Relaxed) > pool_bytes / 2 {
             // An empty batch is enough, because a shard applies the limit at the end of each batch.
@@ -36,7 +38,7 @@ pub(crate) fn adjust_limits(node: &Node) {
     }
 }
 
-/// Lowers the credit of MQTT connections if a new connection requires it. Waiting for the next
+/// Lowers the credit of connections if a new connection requires it. Waiting for the next
 /// reading would let a burst of connections fill their outboxes with the full credit.
 pub fn make_room_for_connection(node: &Node) {
     divide_credit(node, CreditChange::OnlyLower);
@@ -49,40 +51,54 @@ enum CreditChange {
     OnlyLower,
 }
 
-/// Divides an eighth of the watermark among the connections, as their delivery credit. The result
-/// is stored as a reduction from the setting `delivery_credit_bytes`.
+/// Sets the delivery credit of the connections.
 fn divide_credit(node: &Node, change: CreditChange) {
     let memory = &node.subscriber_memory;
     let watermark = node.alarms.usage().memory_limit;
-    let mut applied_reduction = memory.credit_reduction_bytes.lock();
-    let full_credit = node.settings.delivery_credit_bytes.0;
-    let in_process = memory.in_process_sessions.load(Relaxed);
-    let connections = (node.connections.lock().len() as u64 + in_process).max(1);
-    let share_bytes = (watermark / 8 / connections).max(CREDIT_BYTES_MIN);
-
-    // Round down to a power of two, so that the credit changes rarely. Every change visits all
-    // connections.
-    let fair_credit = 1_u64 << share_bytes.ilog2();
-    let reduction_bytes = full_credit.saturating_sub(fair_credit);
-    let is_allowed = match change {
-        CreditChange::Any => true,
-        CreditChange::OnlyLower => reduction_bytes > *applied_reduction,
+    let full_bytes = node.settings.delivery_credit_bytes.0;
+    let full = Credit {
+        session_bytes: full_bytes,
+        consumer_bytes: full_bytes,
     };
-    if watermark == 0 || !is_allowed {
+    let mut applied = memory.credit.lock();
+    let connections =
+        node.connections.lock().len() as u64 + memory.in_process_sessions.load(Relaxed);
+    let credit = Credit {
+        session_bytes: fair_credit(watermark, connections).min(full_bytes),
+        consumer_bytes: fair_credit(watermark, memory.consumer_connections.load(Relaxed))
+            .min(full_bytes),
+    };
+    let previous = applied.unwrap_or(full);
+    let is_lower = credit.session_bytes < previous.session_bytes
+        || credit.consumer_bytes < previous.consumer_bytes;
+    if watermark == 0 || (matches!(change, CreditChange::OnlyLower) && !is_lower) {
         return;
     }
-    *applied_reduction = reduction_bytes;
-    if reduction_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
-        // A connection returns credit only after it has sent a certain amount. That threshold is
-        // now lower, so connections must check it again.
-        node.wake_connections();
+    *applied = Some(credit);
+    for (reduction_max, bytes) in [
+        (&memory.session_reduction_bytes_max, credit.session_bytes),
+        (&memory.consumer_reduction_bytes_max, credit.consumer_bytes),
+    ] {
+        let reduction_bytes = full_bytes - bytes;
+        if reduction_max.fetch_max(reduction_bytes, Relaxed) < reduction_bytes {
+            // A connection returns credit only after it has sent a certain amount. That threshold is
+            // now lower, so connections must check it again.
+            node.wake_connections();
+        }
     }
 
     for shard in node.shards.all() {
-        let share = &shard.subscriber_share;
-        let previous = share.credit_reduction_bytes.swap(reduction_bytes, Relaxed);
-        if previous != reduction_bytes {
-            shard.set_session_credit(node, full_credit - reduction_bytes);
+        let previous = shard.subscriber_share.credit.lock().replace(credit);
+        if previous.unwrap_or(full) != credit {
+            shard.set_credit(node, credit);
         }
     }
+}
+
+/// Divides an eighth of the watermark among connections. The result is a power of two, so that it
+/// changes rarely, because every change visits all connections.
+fn fair_credit(watermark: u64, connections: u64) -> u64 {
+    1 << (watermark / 8 / connections.max(1))
+        .max(CREDIT_BYTES_MIN)
+        .ilog2()
 }

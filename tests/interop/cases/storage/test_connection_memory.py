@@ -1,0 +1,50 @@
+"""The buffers of many stalled connections raise no memory alarm."""
+
+import contextlib
+import select
+import socket
+
+import rawamqp
+from cluster import Cluster
+from conftest import ready_count, settled_publish
+from support.backlogs import PERSISTENT, assert_arrive, body, deliveries
+from support.cluster_traffic import move
+from support.polling import until
+from watched import Watched
+
+
+def test_consumers_that_stop_reading_raise_no_alarm_and_miss_nothing(tmp_path):
+    with contextlib.closing(Watched(tmp_path / "data", ["memory_high_watermark=128MiB"])) as node:
+        node.start()
+        consumers = [node.amqp(f"q{number}") for number in range(250)]
+        for number, conn in enumerate(consumers):
+            conn.call(1, "queue.bind", queue=f"q{number}", exchange="amq.fanout")
+            conn.call(1, "basic.consume", queue=f"q{number}", no_ack=True)
+        publisher = node.amqp(confirms=True)
+        for number in range(1000):
+            assert settled_publish(publisher, 1, "amq.fanout", "", body(number, 8000), PERSISTENT).name == "basic.ack"
+        assert ready_count(publisher, 1, "q0") > 0, "the socket has taken all messages"
+        assert_arrive(deliveries(consumers[0], 1000), range(1000), 8000)
+        assert node.watermarks()["alarms"] == []
+
+
+def test_blocked_publishers_raise_no_alarm_on_their_entry_node():
+    with Cluster(3, ["memory_high_watermark=64MiB"]) as cluster, contextlib.ExitStack() as stack:
+        leader, entry, _ = cluster
+        move("/", leader)
+        leader.api().put("queues/%2F/q", {"durable": True})
+        leader.api().put("vhost-limits/%2F/max-bytes", {"value": 1 << 20})
+        unsent = {}
+        for _ in range(100):
+            conn = rawamqp.Conn.open(entry.target())
+            stack.callback(conn.abort)
+            frames = bytes(conn.publish_frames(conn.channel(), "", "q", bytes(16000), PERSISTENT))
+            conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+            conn.sock.setblocking(False)
+            unsent[conn.sock] = b""
+        while writable := select.select([], unsent, [], 2)[1]:
+            for sock in writable:
+                data = unsent[sock] or frames
+                unsent[sock] = data[sock.send(data):]
+        until(lambda: "has reached max-bytes" in leader.log, "the block")
+        assert not any("alarm raised" in node.log for node in cluster)
