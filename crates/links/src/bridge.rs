@@ -7,6 +7,7 @@ mod address;
 mod handshake;
 mod local;
 mod outgoing;
+mod overflow;
 mod packets;
 mod relay;
 mod subscriptions;

@@ -151,7 +151,7 @@ pub struct Status {
     /// Confirmed messages per second.
     pub rate: u64,
     /// The number of messages that the link has dropped, because they were unroutable, had looped
-    /// in a federation, or could not be sent by a bridge.
+    /// in a federation, or could not be relayed by a bridge.
     pub dropped: u64,
     /// Messages that were received and are not confirmed.
     pub pending: u64,

@@ -40,6 +40,8 @@ pub(super) struct Limits {
     /// Whether the broker may have resumed the session. MQTT 3.1 does not report that, so it is
     /// assumed there unless the session is clean.
     pub(super) may_be_resumed: bool,
+    /// Whether the next connection resumes this one's session.
+    pub(super) keeps_session: bool,
 }
 
 impl Limits {
@@ -261,6 +263,9 @@ impl<'a> Handshake<'a> {
         };
         let is_session_assumed = self.version == Version::V3_1 && !bridge.is_clean;
         let bytes_max = number(PropertyId::MaximumPacketSize).unwrap_or(u32::MAX);
+        let expiry_seconds =
+            number(PropertyId::SessionExpiryInterval).unwrap_or(bridge.session_expiry_seconds);
+        let ends_session = bridge.is_clean || (self.version.is_5() && expiry_seconds == 0);
         Limits {
             version: self.version,
             in_flight_max: u16_property(connack, PropertyId::ReceiveMaximum)
@@ -272,6 +277,7 @@ impl<'a> Handshake<'a> {
             has_shared_subscriptions: number(PropertyId::SharedSubscriptionAvailable) != Some(0),
             is_session_present: connack.is_session_present,
             may_be_resumed: connack.is_session_present || is_session_assumed,
+            keeps_session: !ends_session && bridge.addresses.len() == 1,
         }
     }
 

@@ -5,7 +5,7 @@
 //!
 //! The *local session* is the MQTT session that a bridge has on this broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use menzil_base::log;
@@ -33,6 +33,8 @@ pub(super) struct OutgoingPublishes<'a> {
     limits: &'a Limits,
     /// The messages without PUBACK or PUBREC, by packet identifier.
     unanswered: BTreeMap<u16, DeliverySummary>,
+    /// The messages of QoS 2 that have a PUBREL and no PUBCOMP.
+    released: BTreeSet<u16>,
     /// Whether the broker has answered any message on this connection.
     has_answers: bool,
     /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
@@ -64,6 +66,7 @@ impl<'a> OutgoingPublishes<'a> {
             link,
             limits,
             unanswered: BTreeMap::new(),
+            released: BTreeSet::new(),
             has_answers: false,
             lacks_qos_2: false,
             drop_logged_at: None,
@@ -72,6 +75,10 @@ impl<'a> OutgoingPublishes<'a> {
 
     pub(super) fn in_flight(&self) -> u64 {
         self.unanswered.len() as u64
+    }
+
+    pub(super) fn awaits_answers(&self) -> bool {
+        !self.unanswered.is_empty() || !self.released.is_empty()
     }
 
     pub(super) fn uses_packet_id(&self, packet_id: u16) -> bool {
@@ -146,7 +153,7 @@ impl<'a> OutgoingPublishes<'a> {
     /// Sends PUBREL. If the broker no longer supports QoS 2, the message is completed locally
     /// instead.
     pub(super) fn send_pubrel(
-        &self,
+        &mut self,
         session: &Session,
         packet_id: u16,
         out: &mut Vec<u8>,
@@ -154,10 +161,16 @@ impl<'a> OutgoingPublishes<'a> {
         if self.limits.qos_max == Qos::ExactlyOnce {
             Packet::PubRel(Ack::success(to_packet_id(packet_id)?))
                 .encode(self.limits.version, out)?;
+            self.released.insert(packet_id);
         } else {
             session.send([SessionRequest::Complete { packet_id }]);
         }
         Ok(())
+    }
+
+    pub(super) fn on_pubcomp(&mut self, session: &Session, packet_id: u16) {
+        self.released.remove(&packet_id);
+        session.send([SessionRequest::Complete { packet_id }]);
     }
 
     /// Handles PUBACK or PUBREC. Fails if the broker refuses a message, which stays in the session.

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use menzil_base::log;
 use menzil_client::raw::Transport;
 use menzil_core::{
     BlockReason, Body, EndReason, SessionOutput, SessionRequest, TopicPublish, Verdict,
@@ -26,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use super::handshake::{IN_FLIGHT_QOS_2_MAX, Limits};
 use super::local::LocalSession;
 use super::outgoing::{AckKind, OutgoingPublishes};
+use super::overflow::{Admission, Overflow};
 use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
 use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
@@ -80,6 +82,9 @@ pub(super) struct Relay<'a, 'b> {
     /// direction does not hold up the acknowledgements of the other.
     waiting_out: RateLimitedQueue<'a, SessionOutput>,
     waiting_in: RateLimitedQueue<'a, Bytes>,
+    overflow: Overflow,
+    /// Whether a dropped incoming message has been logged on this connection.
+    has_logged_drop: bool,
     /// Limits the incoming messages that are published into a blocked backlog.
     blocked_throttle: Throttle,
 }
@@ -151,6 +156,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             send_retained_at: Some(Instant::now() + delay),
             waiting_out: RateLimitedQueue::new(node, bridge.rate_limit),
             waiting_in: RateLimitedQueue::new(node, bridge.rate_limit),
+            overflow: Overflow::new(limits.keeps_session),
+            has_logged_drop: false,
             blocked_throttle: Throttle::for_blocked_bytes(),
         }
     }
@@ -161,7 +168,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         let relayed = match self.start() {
             Ok(()) => tokio::select! {
                 reason = stop => Ok(reason),
-                result = self.relay() => result.map(|()| self.take_refusal()),
+                result = self.relay() => result.map(|()| self.take_disconnect_reason()),
             },
             Err(error) => Err(error),
         };
@@ -185,9 +192,11 @@ impl<'a, 'b> Relay<'a, 'b> {
         RelayOutcome { reason, is_refused }
     }
 
-    fn take_refusal(&mut self) -> DisconnectReason {
-        let refusal = self.refusal.take().unwrap_or_default();
-        DisconnectReason::Failed(refusal.into())
+    fn take_disconnect_reason(&mut self) -> DisconnectReason {
+        match self.refusal.take() {
+            Some(refusal) => DisconnectReason::Failed(refusal.into()),
+            None => DisconnectReason::Restarted,
+        }
     }
 
     fn start(&mut self) -> Result<(), LinkError> {
@@ -253,8 +262,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    /// Moves packets in both directions. Returns `Ok` after a refusal, or when the bridge is
-    /// stopping and nothing is in flight. It is cancel safe.
+    /// Moves packets in both directions. Returns `Ok` after a refusal, when skipped messages are
+    /// needed, or when the bridge is stopping and nothing is in flight. It is cancel safe.
     async fn relay(&mut self) -> Result<(), LinkError> {
         let mut sample = RateSample {
             at: Instant::now(),
@@ -275,23 +284,47 @@ impl<'a, 'b> Relay<'a, 'b> {
 
             let subscribe_at = self.subscribe()?;
             let delay = self.publish_waiting()?;
+            self.overflow.set_blocked(delay.blocked_reason.is_some());
+            if self.overflow.has_reached_gap() && !self.is_stopping {
+                return Ok(());
+            }
             let forward_at = self.forward_waiting()?;
             if self.is_stopping && self.is_drained() {
                 return Ok(());
             }
 
-            let may_read = self.waiting_in.has_capacity();
             // The input may hold packets for which there was no room.
-            if may_read && decode(self.transport.input(), self.limits.version, self.node)?.is_some()
-            {
-                continue;
-            }
+            let input = std::mem::take(self.transport.input());
+            let next = decode(&input, self.limits.version, self.node)?
+                .map(|(packet, _)| self.admit(&packet));
+            *self.transport.input() = input;
+            let may_read = match next {
+                None => self.waiting_in.has_capacity() || self.must_read(),
+                Some(Admission::Wait) => false,
+                Some(_) => continue,
+            };
 
             let report_at = self.update_status(&mut sample, delay.blocked_reason.as_deref());
             let times = [report_at, subscribe_at, delay.resume_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
-            self.wait_for_progress(wake_at).await?;
+            self.wait_for_progress(may_read, wake_at).await?;
         }
+    }
+
+    /// Whether a long block of the incoming messages hides the answers to outgoing ones.
+    fn must_read(&self) -> bool {
+        self.outgoing.awaits_answers() && self.overflow.is_block_long()
+    }
+
+    fn admit(&self, packet: &Packet<'_>) -> Admission {
+        let Packet::Publish(publish) = packet else {
+            return Admission::Keep;
+        };
+        self.overflow.admit(
+            publish.packet_id.is_some(),
+            self.waiting_in.has_capacity(),
+            self.must_read(),
+        )
     }
 
     /// Whether there is buffer space for more output of the local session.
@@ -305,8 +338,11 @@ impl<'a, 'b> Relay<'a, 'b> {
     }
 
     /// Waits for the socket, for output of the local session, or until `wake_at`.
-    async fn wait_for_progress(&mut self, wake_at: Option<Instant>) -> Result<(), LinkError> {
-        let may_read = self.waiting_in.has_capacity();
+    async fn wait_for_progress(
+        &mut self,
+        may_read: bool,
+        wake_at: Option<Instant>,
+    ) -> Result<(), LinkError> {
         let may_take_output = self.may_take_output();
         let transport = &mut self.transport;
         let buffered_bytes = transport.input().len() + transport.output().len();
@@ -369,14 +405,16 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// at once.
     fn handle_input(&mut self) -> Result<(), LinkError> {
         let mut input = std::mem::take(self.transport.input());
-        while self.waiting_in.has_capacity()
-            && let Some((packet, bytes)) = decode(&input, self.limits.version, self.node)?
-        {
-            if let Packet::Publish(_) = packet {
-                let packet = Bytes::copy_from_slice(input.get(..bytes).unwrap_or_default());
-                self.waiting_in.push(packet, bytes as u64);
-            } else {
-                self.on_packet(&packet)?;
+        while let Some((packet, bytes)) = decode(&input, self.limits.version, self.node)? {
+            match self.admit(&packet) {
+                Admission::Keep if matches!(packet, Packet::Publish(_)) => {
+                    let packet = Bytes::copy_from_slice(input.get(..bytes).unwrap_or_default());
+                    self.waiting_in.push(packet, bytes as u64);
+                }
+                Admission::Keep => self.on_packet(&packet)?,
+                Admission::Drop => self.report_dropped_incoming(),
+                Admission::Skip => self.overflow.record_skipped(self.waiting_in.len()),
+                Admission::Wait => break,
             }
             input.advance(bytes);
             if bytes > LARGE_PACKET_BYTES {
@@ -385,6 +423,17 @@ impl<'a, 'b> Relay<'a, 'b> {
         }
         *self.transport.input() = input;
         Ok(())
+    }
+
+    fn report_dropped_incoming(&mut self) {
+        self.link.status.lock().dropped += 1;
+        if !std::mem::replace(&mut self.has_logged_drop, true) {
+            let reason = "dropped incoming messages of QoS 0: they are blocked, and the outgoing \
+                          messages need the acknowledgements behind them";
+            let message = "a bridge has no room for a message";
+            self.link.log(log::warn, message, Some(("why", &reason)));
+            self.link.record_error(reason);
+        }
     }
 
     /// Publishes the incoming messages that wait, until one of them must be delayed.
@@ -412,6 +461,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             }
             // Every item here is a message, and so counts against the rate limit.
             self.waiting_in.pop(|_| true);
+            self.overflow.record_published();
         }
         Ok(PublishDelay::default())
     }
@@ -476,9 +526,11 @@ impl<'a, 'b> Relay<'a, 'b> {
             Packet::PubRel(ack) => SessionRequest::Release {
                 packet_id: ack.packet_id.number(),
             },
-            Packet::PubComp(ack) => SessionRequest::Complete {
-                packet_id: ack.packet_id.number(),
-            },
+            Packet::PubComp(ack) => {
+                self.outgoing
+                    .on_pubcomp(&self.session, ack.packet_id.number());
+                return Ok(());
+            }
             Packet::SubAck(answer) | Packet::UnsubAck(answer) => {
                 return self.subscriptions.on_ack(answer);
             }

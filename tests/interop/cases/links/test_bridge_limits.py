@@ -11,7 +11,7 @@ import rawmqtt
 from mqtt_node import node  # noqa: F401
 from rawmqtt import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBSCRIBE, UNSUBSCRIBE, prop
 from support import neighbours
-from support.links import numbers
+from support.links import Site, numbers
 from support.polling import until
 
 SESSION_EXPIRY, ASSIGNED_ID, KEEP_ALIVE, RECEIVE_MAX, ALIAS_MAX = 0x11, 0x12, 0x13, 0x21, 0x22
@@ -220,6 +220,44 @@ def test_a_release_is_completed_if_the_broker_no_longer_has_qos_2(scripted):
     peer = Peer(listener).answer({QOS_MAX: 1, RECEIVE_MAX: 1}, present=True)
     writer.publish("t", b"second", 2)
     assert peer.message().payload == b"second"
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+def test_outgoing_messages_continue_while_the_incoming_ones_are_blocked(scripted, qos):
+    edge, listener = scripted("out out 2", "t in 1", bridge_session_expiry_interval=600)
+    api, writer = edge.api(), edge.mqtt()
+    api.put("queues/%2F/q", {"durable": True})
+    api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "t"})
+    for payload in numbers(0, 3):
+        writer.publish("out", payload, 2)
+    peer = Peer(listener).answer({RECEIVE_MAX: 1})
+    peer.request(SUBSCRIBE)
+    peer.send_ack(PUBREC, peer.message().packet_id)
+    released = peer.ack(PUBREL)
+    api.put("watermarks", {"disk_free_limit": 1 << 50})
+    until(lambda: api.get("watermarks")["alarms"])
+
+    incoming = {number: str(number).encode().ljust(1 << 19) for number in range(1, 41)}
+    for packet_id, payload in incoming.items():
+        peer.publish("t", payload, qos, packet_id=packet_id, wait=False)
+    peer.send_ack(PUBCOMP, released.packet_id)
+    assert peer.payloads(2) == numbers(1, 3)
+    dropped = status(edge, bool)["dropped"]
+    assert (dropped > 0) == (qos == 0) == ("dropped incoming messages of QoS 0" in edge.logged())
+
+    api.put("watermarks", {"disk_free_limit": 0})
+    expected = list(incoming.values())[:len(incoming) - dropped]
+    if qos:
+        while (packet := peer.read())[0] >> 4 == PUBACK:
+            del incoming[int.from_bytes(packet[1][:2], "big")]
+        assert packet[0] >> 4 == rawmqtt.DISCONNECT and incoming
+        peer.abort()
+        peer = Peer(listener).answer(present=True)
+        peer.request(SUBSCRIBE)
+        for packet_id, payload in incoming.items():
+            peer.publish("t", payload, qos, packet_id=packet_id, dup=True)
+    site = Site(edge)
+    assert site.bodies("q", len(expected)) == expected and site.length("q") == 0
 
 
 def test_a_lost_session_is_reported_and_its_packet_identifiers_are_free(scripted):
