@@ -131,10 +131,16 @@ fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Findi
     } else {
         ""
     };
-    let fix = format!(
-        "Check whether the application hangs or omits acknowledgements.{batch_advice} {}",
-        closing_advice(consumer, &view, &connection.name())
-    );
+    let fix = if host.node.alarms.connection_state(&connection.handle.flow) == "blocked" {
+        "Its connection is blocked, so its acknowledgements wait behind its publishes. Follow the \
+         finding about the block, and let the application publish on a separate connection."
+            .to_owned()
+    } else {
+        format!(
+            "Check whether the application hangs or omits acknowledgements.{batch_advice} {}",
+            closing_advice(consumer, &view, &connection.name())
+        )
+    };
     Some(Finding {
         connection: Some(connection.name()),
         ..Finding::for_queue(Kind::StuckConsumer, &consumer.queue, text, fix)

@@ -72,7 +72,7 @@ fn run_due_work(node: &Node, shard: &ShardDriver, last_logged_ms: &mut u64) -> u
     }
     for delayed in undelivered.iter().take(LOG_LINES_MAX) {
         let message = if delayed.refused {
-            "a queue refused a delayed message when it was due; delivery will be retried"
+            "a queue was full or blocked when a delayed message was due; delivery will be retried"
         } else {
             "a delayed message was unroutable when it was due"
         };

@@ -152,6 +152,21 @@ def test_consumers_refusals_and_deletions_do_not_wait(node):
     assert puback(broker.mqtt(level=5, user="ada", password="pw"), "t") == NOT_AUTHORIZED
 
 
+def test_a_consumer_whose_connection_is_blocked_is_not_to_be_closed(node):
+    broker = node()
+    api, consumer = broker.api(), amqp(broker)
+    api.put("queues/%2F/q", {"durable": True})
+    assert [confirmed(consumer, "", "q") for _ in range(2)] == [1, 2]
+    consumer.call(1, "basic.consume", queue="q")
+    api.put("watermarks", {"disk_free_limit": 1 << 50})
+    until(lambda: api.get("watermarks")["alarms"])
+    consumer.publish(1, "", "q")
+    wait_until_blocked(api, 1)
+    fixes = until(lambda: [one["fix"] for one in api.get("doctor")["findings"] if one["kind"] == "stuck_consumer"],
+                  limit=90)
+    assert "Its connection is blocked" in fixes[0] and "close_connection" not in fixes[0]
+
+
 def test_a_celery_task_that_another_task_submits_does_not_wait(node):
     broker = node()
     block(broker.api())
