@@ -110,6 +110,16 @@ def test_a_backend_of_an_expired_ca_is_reported_and_refused(node, files, tmp_pat
         until(lambda: REASON in server.logged())
 
 
+def test_the_ca_of_the_alert_receiver_is_reported_until_it_is_renewed(node, files, tmp_path):
+    ca = tmp_path / "ca.pem"
+    ca.write_bytes((files / "expiring.pem").read_bytes())
+    with web_service(types.SimpleNamespace(folder=files), lambda *_: "") as url:
+        server = node(alert_url=url, alert_ca=ca)
+        assert "alert_ca" in until(lambda: warnings(server), limit=20)[0]
+        ca.write_bytes((files / "valid.pem").read_bytes())
+        until(lambda: not warnings(server), limit=30)
+
+
 def test_an_object_store_of_an_expired_ca_is_refused(files, tmp_path):
     with web_service(types.SimpleNamespace(folder=files), lambda *_: (403, "")) as url:
         for ca, reason in ("expired", REASON), ("valid", "answered 403"):
