@@ -3,7 +3,7 @@
 //! A request is *early* if it follows the last one by less than [`LONG_PAUSE`]. Storms and retries
 //! leave some early requests unused, so that they do not delay a new alert.
 //!
-//! Invariant: a minute has at most four early requests, and therefore at most ten in all.
+//! Invariant: a minute has at most ten requests, even if one follows after each long pause.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,9 +16,8 @@ const MINUTE: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Pace {
-    last_end: Option<Instant>,
-    /// When the recent early requests began.
-    early: VecDeque<Instant>,
+    /// When the requests of the last minute ended.
+    ends: VecDeque<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -30,25 +29,32 @@ pub(super) enum Priority {
 
 impl Pace {
     pub(super) fn allows(&self, priority: Priority, now: Instant) -> bool {
-        let early_max = match priority {
-            Priority::Storm => 2,
-            Priority::Retry => 3,
-            Priority::New => 4,
+        let requests_max = match priority {
+            Priority::Storm => 8,
+            Priority::Retry => 9,
+            Priority::New => 10,
         };
-        let recent = self.early.iter().filter(|start| now - **start <= MINUTE);
-        !self.is_early(now) || recent.count() < early_max
+        let is_early = self.ends.back().is_some_and(|end| now - *end < LONG_PAUSE);
+        !is_early || self.busiest_minute(now) <= requests_max
     }
 
-    pub(super) fn record(&mut self, start: Instant, end: Instant) {
-        self.early.retain(|early| start - *early <= MINUTE);
-        if self.is_early(start) {
-            self.early.push_back(start);
+    pub(super) fn record(&mut self, end: Instant) {
+        self.ends.retain(|earlier| end - *earlier <= MINUTE);
+        self.ends.push_back(end);
+    }
+
+    /// Returns the most requests in any minute, if one is made now and another after each long pause.
+    fn busiest_minute(&self, now: Instant) -> usize {
+        let mut busiest = 0;
+        let mut planned_count = 1;
+        let mut minute_end = now;
+        while minute_end - now <= MINUTE {
+            let earlier = self.ends.iter().filter(|end| minute_end - **end <= MINUTE);
+            busiest = busiest.max(earlier.count() + planned_count);
+            planned_count += 1;
+            minute_end += LONG_PAUSE;
         }
-        self.last_end = Some(end);
-    }
-
-    fn is_early(&self, now: Instant) -> bool {
-        self.last_end.is_some_and(|end| now - end < LONG_PAUSE)
+        busiest
     }
 }
 
@@ -61,7 +67,7 @@ mod tests {
         while !pace.allows(priority, now) {
             now += SHORT_PAUSE;
         }
-        pace.record(now, now);
+        pace.record(now);
         now
     }
 
@@ -81,6 +87,17 @@ mod tests {
                 }
                 assert!(times.windows(11).all(|run| run[10] - run[0] > MINUTE));
             }
+        }
+    }
+
+    #[test]
+    fn alerts_that_are_seven_seconds_apart_do_not_wait() {
+        let mut pace = Pace::default();
+        let mut now = Instant::now();
+        for _ in 0..100 {
+            now += Duration::from_secs(7);
+            assert!(pace.allows(Priority::New, now));
+            pace.record(now);
         }
     }
 

@@ -303,13 +303,12 @@ impl Sender<'_> {
     }
 
     async fn send(&mut self, batch: &Batch) -> Result<(), Failure> {
-        let start = Instant::now();
         self.alerts
             .ledger
             .record_request(self.node, &batch.alerts)
             .await;
         let result = self.post(&self.body(batch)).await;
-        self.pace.record(start, Instant::now());
+        self.pace.record(Instant::now());
         self.alerts
             .ledger
             .record_completion(self.node, &batch.alerts);
