@@ -339,6 +339,13 @@ impl IngestRule {
                 check_path(key, path)?;
             }
         }
+        if self.device_field.as_deref() == Some("_id") {
+            return Err(
+                "device_field \"_id\" is the document's own number: write \"_original._id\" \
+                        for the payload's field"
+                    .to_owned(),
+            );
+        }
         if let Some(levels) = &self.topic_levels {
             let parsed: TopicLevels = levels
                 .parse()

@@ -175,6 +175,7 @@ def test_a_preview_shows_readings_and_refuses_wrong_rules(node):
         ({"senml": True, "split": False}, "omit split"), ({"senml": True, "time_field": "t"}, "omit time_field"),
         ({"fields": [{"name": "a", "min": 2, "max": 1}]}, "exceeds"), ({"fields": ["a"]}, "with a name"),
         ({"alerts": [{"name": "dead", "silent_seconds": 600}]}, "need series"), ("absent", "no ingest rule"),
+        ({"device_field": "_id"}, "_original._id"),
     ]:
         answer = api.request("POST", PREVIEW, {"rule": rule, "topic": "a", "payload": ""})
         assert answer.status == 400 and words in answer.json["reason"], rule
