@@ -57,9 +57,14 @@ impl LargestQueues {
         if !self.is_collecting || queue.ready + queue.unsettled == 0 {
             return;
         }
+        let noun = if queue.stream.is_some() {
+            "stream"
+        } else {
+            "queue"
+        };
         let name = || {
             format!(
-                "queue {} in {}",
+                "{noun} {} in {}",
                 quoted(&queue.definition.name),
                 quoted(vhost)
             )
@@ -158,10 +163,7 @@ fn insert_backlog(
     bytes: u64,
 ) {
     let mut backlog = backlog.clone();
-    if matches!(
-        backlog.kind,
-        BacklogKind::Stream | BacklogKind::SharedSubscription
-    ) {
+    if backlog.kind == BacklogKind::SharedSubscription {
         backlog.kind = BacklogKind::Queue;
     }
     let name = format!(
