@@ -146,6 +146,8 @@ pub(crate) struct ReplicaDisk {
     pub(crate) stage: Stage,
     pub(crate) write_charge_factor: u64,
     pub(crate) received_at: Instant,
+    /// When the report was received, or its node was last found to be down.
+    pub(crate) renewed_at: Instant,
 }
 
 impl Alarms {

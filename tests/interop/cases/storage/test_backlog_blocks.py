@@ -328,6 +328,20 @@ def test_the_disk_of_a_follower_blocks_a_queue_on_the_leader(tmp_path):
         publisher.conn.expect(1, "basic.ack")
 
 
+def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):
+    with SmallDisks(tmp_path, [200] * 3) as cluster:
+        leader, follower = cluster.leader(), cluster.followers()[0]
+        declare(leader)
+        leave_headroom(follower, 64, 20)
+        publisher = Publisher(leader)
+        assert "queue 'q'" in flood(publisher.conn, "", "q")[0]
+        follower.stop()
+        assert publisher.conn.drain(8) == [], "the block has ended with the follower's last report"
+        # The follower's limit was not stored, so it now has space.
+        follower.start()
+        publisher.conn.expect(1, "basic.ack")
+
+
 @pytest.mark.parametrize("route, body", [("q/import", line(BODY.decode())), ("source/copy", {"to": "q", "count": 1})],
                          ids=["import", "copy"])
 def test_an_import_or_a_copy_is_stopped_before_the_alarm(node, route, body):

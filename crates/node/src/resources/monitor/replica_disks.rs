@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use menzil_cluster::NodeId;
 use menzil_core::Stage;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -22,6 +23,9 @@ const SERVICE: &str = "disk-pressure";
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A report applies for this time, so the pressure ends when the reports do.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// The last report of a node that is down applies for this time. Otherwise the backlog could grow
+/// during its restart until it cannot catch up.
+const ABSENCE_MAX: Duration = Duration::from_mins(15);
 
 #[derive(Serialize, Deserialize)]
 struct Report {
@@ -69,6 +73,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             stage,
             write_charge_factor: report.write_charge_factor,
             received_at: Instant::now(),
+            renewed_at: Instant::now(),
         };
         reports.lock().insert(from, disk);
         std::future::ready(())
@@ -87,7 +92,8 @@ pub(crate) async fn watch(node: Arc<Node>) {
             stage,
             node.journal.counters().bytes,
         );
-        review_reports(&node, write_charge_factor);
+        let live_nodes = cluster.view().live_nodes.clone();
+        review_reports(&node, &live_nodes, write_charge_factor);
         let headroom_bytes = match stage {
             Stage::Blocking { headroom_bytes } => Some(headroom_bytes),
             Stage::Throttling => None,
@@ -105,11 +111,17 @@ pub(crate) async fn watch(node: Arc<Node>) {
 }
 
 /// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
-fn review_reports(node: &Node, own_factor: u64) {
+fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
     let mut reports = node.alarms.replica_disks.lock();
-    reports.retain(|_, disk| disk.received_at.elapsed() < REPORT_LIFETIME);
+    reports.retain(|id, disk| {
+        if !live_nodes.contains(id) && disk.received_at.elapsed() < ABSENCE_MAX {
+            disk.renewed_at = Instant::now();
+        }
+        disk.renewed_at.elapsed() < REPORT_LIFETIME
+    });
     let factor = reports
         .values()
+        .filter(|disk| disk.received_at.elapsed() < REPORT_LIFETIME)
         .map(|disk| disk.write_charge_factor)
         .fold(own_factor, u64::max);
     node.alarms
