@@ -26,6 +26,7 @@ mod quota;
 mod review;
 mod sample;
 mod share;
+mod sharing;
 mod stall;
 mod story;
 pub(crate) mod summary;

@@ -8,16 +8,17 @@ use crate::sessions::{Clients, clean, lasting};
 use crate::support::{Seen, World, key};
 
 const FLOOD_COUNT: usize = 20;
+const LOW_DISK: Pressure = Pressure {
+    disk: Stage::Blocking {
+        headroom_bytes: 8 << 20,
+    },
+    memory: Stage::Normal,
+};
 
 /// Calls `publish` with large bodies while the disk is nearly full, until a backlog is blocked.
 fn flood(world: &mut World, publish: impl Fn(&mut World, &str) -> Vec<Seen>) {
     world.checks_each = false;
-    world.shard.set_pressure(Pressure {
-        disk: Stage::Blocking {
-            headroom_bytes: 8 << 20,
-        },
-        memory: Stage::Normal,
-    });
+    world.shard.set_pressure(LOW_DISK);
     for _ in 0..FLOOD_COUNT {
         publish(world, &"x".repeat(64 << 10));
     }
@@ -124,6 +125,38 @@ fn an_offline_session_stops_only_the_messages_that_it_would_keep() {
         assert_eq!(block.is_some(), expected, "{topic} with QoS {qos}");
     }
     assert!(is_blocked(world, "amq.topic", "a", &Table::empty()));
+}
+
+#[test]
+fn a_flood_of_retained_topics_lets_a_device_replace_its_state() {
+    let mut clients = Clients::new();
+    clients.connect(3, clean());
+    clients.publish_as(3, 1, "state", "online", true, None);
+    clients.world.shard.set_pressure(LOW_DISK);
+    for number in 0..FLOOD_COUNT {
+        clients.publish_as(3, 1, &number.to_string(), &"x".repeat(64 << 10), true, None);
+    }
+    for (topic, bytes, expected) in [
+        ("state", 7, false),
+        ("state", 2000, true),
+        ("0", 64 << 10, false),
+        ("new", 1, true),
+    ] {
+        let publish = TopicPublish {
+            packet_id: 1,
+            qos: 1,
+            retain: true,
+            topic: topic.as_bytes(),
+            properties: &[],
+            expiry: None,
+            payload: Body::Whole(&vec![0; bytes]),
+        };
+        let block = clients
+            .world
+            .shard
+            .find_publish_block(ConnectionId(3), (&publish).into());
+        assert_eq!(block.is_some(), expected, "{bytes} bytes on {topic}");
+    }
 }
 
 #[test]

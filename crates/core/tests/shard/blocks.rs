@@ -3,12 +3,13 @@
 mod dead_letters;
 mod exemptions;
 mod expiry;
+mod sharing;
 
 use menzil_core::{
     BacklogReview, Body, PendingPublish, Pressure, PublishRef, Request, ShardSettings, Stage,
     Weights,
 };
-use menzil_model::{ConnectionId, Properties, Table, Value};
+use menzil_model::{ConnectionId, Properties, Value};
 
 use crate::support::{World, arguments, key, name};
 
@@ -303,18 +304,6 @@ fn a_large_deduplication_window_blocks_its_queue_until_its_keys_expire() {
 }
 
 #[test]
-fn a_broadcast_is_not_blamed_for_each_copy() {
-    let mut world = world_with(&[], LOW_DISK);
-    world.declare_exchange("all", "fanout", Table::empty());
-    for number in 0..32 {
-        world.declare(&number.to_string());
-        world.bind(&number.to_string(), "all", "");
-    }
-    world.publish("all", "", &"x".repeat(64 * KIB));
-    assert!(blocked(&mut world).is_empty());
-}
-
-#[test]
 fn the_quota_counts_what_stays_and_applies_between_reviews() {
     let mut world = world_with(&["consumed", "a", "b"], Pressure::default());
     world.shard.set_quota(Some(250_000));
@@ -450,4 +439,19 @@ fn small_transient_backlogs_count_towards_the_body_cache() {
         world.publish_as("", "q", &"x".repeat(KIB), false, None, None);
         assert!(world.shard.content_bytes() >= count * 680, "{count}");
     }
+}
+
+#[test]
+fn a_large_backlog_that_is_drained_may_vary_by_a_sixteenth() {
+    let mut world = world_with(&["q"], Pressure::default());
+    feed(&mut world, "q", 640);
+    world.shard.set_near_watermark(true);
+    feed(&mut world, "q", 1);
+    take(&mut world, "q", 1);
+    review(&mut world);
+    world.shard.set_pressure(LOW_DISK);
+    feed(&mut world, "q", 38);
+    assert!(blocked(&mut world).is_empty());
+    feed(&mut world, "q", 4);
+    assert_eq!(blocked(&mut world), ["queue 'q'"]);
 }

@@ -16,6 +16,7 @@ use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
+use super::sharing::{Recipients, Sharing};
 use super::stall::StallCredit;
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
@@ -62,6 +63,8 @@ pub(super) struct TrackedBacklog {
     pub(super) block: Option<Box<Block>>,
     /// Whether it has been blocked for its own size at some time.
     pub(super) was_blocked: bool,
+    /// Whether that was last for its part in a sum, and not for its weight alone.
+    pub(super) was_blocked_jointly: bool,
     /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
@@ -101,6 +104,8 @@ pub(super) struct Block {
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
     pub(super) was_at_limit: bool,
+    /// The largest [`Weights::joint_bytes`] during the block.
+    joint_bytes_max: u64,
     /// The stage of the resource at the block's first review.
     pub(super) first_stage: Option<Stage>,
     pub(super) meter: WorkMeter,
@@ -108,6 +113,13 @@ pub(super) struct Block {
 }
 
 impl Block {
+    /// Whether the backlogs that were blocked together have lost half of their size.
+    pub(super) fn has_sum_halved(&mut self, known: &Weights) -> bool {
+        let bytes = known.joint_bytes(self.resource);
+        self.joint_bytes_max = self.joint_bytes_max.max(bytes);
+        bytes < self.joint_bytes_max / 2
+    }
+
     /// Whether the space is very short, or a third of it has gone since the block began. Moving messages
     /// takes space only if they were shared, or until their old records are freed.
     pub(super) fn is_losing_space(&self, pressure: Pressure) -> bool {
@@ -127,6 +139,7 @@ impl TrackedBacklog {
             growth: Growth::new(measurement),
             block: None,
             was_blocked: false,
+            was_blocked_jointly: false,
             forwarded_bytes: 0,
             collection: None,
         }
@@ -165,16 +178,19 @@ impl TrackedBacklog {
             let own = growth.weight(*resource);
             let weight = weights
                 .blame(*resource, growth.is_drained, own)
-                .max(weights.blame_for_blocked(*resource, growth.bytes(*resource)));
-            own > 0
+                .max(weights.blame_for_blocked(*resource, growth.own_bytes(*resource)));
+            own.bytes > 0
                 && weights
                     .reduced_stage(pressure, *resource)
                     .blocks_weight(weight)
         };
-        Resource::ALL
-            .into_iter()
-            .find(is_blamed)
-            .is_some_and(|resource| self.block_for(queues, id, resource))
+        let Some(resource) = Resource::ALL.into_iter().find(is_blamed) else {
+            return false;
+        };
+        let is_joint = !weights
+            .reduced_stage(pressure, resource)
+            .blocks_weight(growth.weight(resource).bytes);
+        self.block_for(queues, id, resource, is_joint)
     }
 
     /// Returns whether a block began.
@@ -183,6 +199,7 @@ impl TrackedBacklog {
         queues: &QueueTable,
         id: BacklogId,
         resource: Resource,
+        is_joint: bool,
     ) -> bool {
         if self.block.is_none()
             && let Some(name) = BacklogName::of(queues, id)
@@ -192,6 +209,7 @@ impl TrackedBacklog {
                 block_reason(format!("low on {resource}: {name} is using up the space"))
             };
             self.was_blocked = true;
+            self.was_blocked_jointly = is_joint;
             self.block = Some(Box::new(Block {
                 reason: reason(&name.describe_for_any_user()),
                 full_reason: reason(&name.to_string()),
@@ -199,6 +217,7 @@ impl TrackedBacklog {
                 cause: id,
                 bytes: self.growth.bytes(resource),
                 was_at_limit: self.growth.is_at_limit,
+                joint_bytes_max: 0,
                 first_stage: None,
                 meter: WorkMeter::default(),
                 credit: StallCredit::default(),
@@ -270,13 +289,10 @@ impl Blocks {
         bytes: u64,
     ) -> u64 {
         let is_over_quota = self.quota_block().is_some() && targets.clone().next().is_some();
-        let sharing_count = match targets.clone().nth(1) {
-            Some(_) => targets
-                .clone()
-                .filter(|id| Measurement::of(queues, *id).accumulates())
-                .count() as u64,
-            None => 1,
-        };
+        let recipients = targets
+            .clone()
+            .nth(1)
+            .map(|_| Recipients::new(bytes, targets.clone().map(|id| Measurement::of(queues, id))));
         let mut growing_count = 0;
         let mut excess_bytes = 0;
         for id in targets {
@@ -289,7 +305,10 @@ impl Blocks {
                     if measurement.accumulates() { bytes } else { 0 },
                 );
             }
-            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing_count));
+            let sharing = recipients
+                .as_ref()
+                .map_or(Sharing::NONE, |all| all.sharing_of(&measurement));
+            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing));
             excess_bytes = excess_bytes.max(self.excess_bytes(id));
         }
         if growing_count > 0 || is_over_quota {
@@ -310,7 +329,13 @@ impl Blocks {
             // The message may replace another, so it is counted only once it is stored.
             quota.observe(BacklogId::Retained, &measurement, 0);
         }
-        let is_growing = self.track(queues, BacklogId::Retained, measurement, bytes, 1);
+        let is_growing = self.track(
+            queues,
+            BacklogId::Retained,
+            measurement,
+            bytes,
+            Sharing::NONE,
+        );
         if is_growing || self.quota_block().is_some() {
             charged_bytes(bytes + ENTRY_BYTES, self.excess_bytes(BacklogId::Retained))
         } else {
@@ -342,7 +367,7 @@ impl Blocks {
     ) {
         let measurement = Measurement::of(queues, target);
         let target = BacklogId::Queue(target);
-        self.track(queues, target, measurement, bytes, 1);
+        self.track(queues, target, measurement, bytes, Sharing::NONE);
         let Some(block) = self.block_of(target) else {
             return;
         };
@@ -411,7 +436,7 @@ impl Blocks {
         id: BacklogId,
         measurement: Measurement,
         bytes: u64,
-        sharing_count: u64,
+        sharing: Sharing,
     ) -> bool {
         let keeps_up = measurement.has_consumer && measurement.is_empty();
         if !self.pressure.is_near_limit() || (keeps_up && !self.tracked.contains_key(&id)) {
@@ -433,7 +458,7 @@ impl Blocks {
                 .received_bytes += bytes + ENTRY_BYTES;
         }
         tracked.update(measurement, self.database_bytes);
-        tracked.growth.set_sharing_count(sharing_count);
+        tracked.growth.sharing = sharing;
         if tracked.block_if_blamed(queues, id, self.pressure, &self.known) {
             self.blocked_count += 1;
         }
@@ -492,7 +517,7 @@ mod tests {
             };
             tracked.update(measurement, 0);
             tracked.update(measurement, 0);
-            tracked.growth.weight(Resource::Memory)
+            tracked.growth.weight(Resource::Memory).bytes
         };
         assert_eq!(weight(5000, 1), 2000);
         assert_eq!(weight(0, 1), 0, "the writer keeps up");

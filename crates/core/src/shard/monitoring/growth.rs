@@ -2,15 +2,16 @@
 
 use super::backlog::Measurement;
 use super::blocks::Block;
-use super::pressure::{PerResource, Resource};
+use super::pressure::{PerResource, Resource, Weight};
+use super::sharing::Sharing;
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
 pub(super) const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
 /// A backlog that is being drained may grow by half of the headroom, and any other by an eighth.
 const DRAINED_GROWTH_FACTOR: u64 = 2;
 const ABANDONED_GROWTH_FACTOR: u64 = 8;
-/// Each entry takes some space of its own, however many backlogs share its message.
-const SHARING_COUNT_MAX: u64 = 16;
+/// A backlog that is being drained may vary by a sixteenth of its size, but at most by this much.
+const DRAINED_VARIATION_BYTES_MAX: u64 = 32 << 20;
 /// A backlog at its own limit is level after this many reviews, about a second, without a new peak.
 const LEVEL_REVIEWS: u8 = 10;
 /// A full backlog may vary by half of its size, but at least by this much.
@@ -20,8 +21,7 @@ const VARIATION_BYTES_MIN: u64 = 4 << 10;
 pub(super) struct Growth {
     sizes: PerResource<Size>,
     removed_count_at_start: u64,
-    /// The number of accumulating backlogs that received the last message, which is stored once.
-    sharing_count: u64,
+    pub(super) sharing: Sharing,
     /// Whether the backlog has a consumer, or messages have left it.
     pub(super) is_drained: bool,
     pub(super) is_at_limit: bool,
@@ -86,7 +86,7 @@ impl Growth {
                 memory: Size::new(measurement.memory_bytes),
             },
             removed_count_at_start: measurement.removed_count,
-            sharing_count: 1,
+            sharing: Sharing::NONE,
             is_drained: measurement.has_consumer,
             is_at_limit: measurement.is_at_limit,
             peak_bytes: 0,
@@ -130,12 +130,13 @@ impl Growth {
         }
     }
 
-    pub(super) fn set_sharing_count(&mut self, count: u64) {
-        self.sharing_count = count.clamp(1, SHARING_COUNT_MAX);
-    }
-
     pub(super) fn bytes(&self, resource: Resource) -> u64 {
         self.sizes.get(resource).bytes
+    }
+
+    /// Returns the backlog's part of the space that it shares with others.
+    pub(super) fn own_bytes(&self, resource: Resource) -> u64 {
+        self.bytes(resource) / self.sharing_count(resource)
     }
 
     /// Whether the backlog's publishers are throttled.
@@ -144,10 +145,18 @@ impl Growth {
             && self.sizes.disk.growth() + self.sizes.memory.growth() > IGNORED_GROWTH_BYTES
     }
 
+    pub(super) fn weight(&self, resource: Resource) -> Weight {
+        let bytes = self.weight_bytes(resource);
+        Weight {
+            bytes,
+            group_bytes: bytes.saturating_mul(self.sharing.count),
+        }
+    }
+
     /// Returns the weight, which is 0 unless the backlog has grown. The earlier size counts too, so
     /// that a large backlog is found again without its history. A backlog at its own limit counts only
     /// with what it has taken since blocking became possible, as when its messages get larger.
-    pub(super) fn weight(&self, resource: Resource) -> u64 {
+    fn weight_bytes(&self, resource: Resource) -> u64 {
         let size = self.sizes.get(resource);
         let growth = if self.is_at_limit {
             size.growth_at_limit()
@@ -157,22 +166,25 @@ impl Growth {
         if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
             return 0;
         }
-        let is_varying = self.is_drained && growth <= IGNORED_GROWTH_BYTES;
+        let variation_bytes =
+            (size.bytes_min / 16).clamp(IGNORED_GROWTH_BYTES, DRAINED_VARIATION_BYTES_MAX);
+        let is_varying = self.is_drained && growth <= variation_bytes;
         let earlier_bytes = if self.is_at_limit || is_varying {
             0
         } else {
             size.bytes_min
         };
-        if self.is_drained {
-            earlier_bytes + growth * DRAINED_GROWTH_FACTOR
+        let factor = if self.is_drained {
+            DRAINED_GROWTH_FACTOR
         } else {
-            (earlier_bytes + growth * ABANDONED_GROWTH_FACTOR) / self.sharing_count(resource)
-        }
+            ABANDONED_GROWTH_FACTOR
+        };
+        (earlier_bytes + growth * factor).div_ceil(self.sharing_count(resource))
     }
 
     pub(super) fn sharing_count(&self, resource: Resource) -> u64 {
         match resource {
-            Resource::Disk => self.sharing_count,
+            Resource::Disk => self.sharing.divisor,
             Resource::Memory => 1,
         }
     }

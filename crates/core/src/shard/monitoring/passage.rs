@@ -14,6 +14,8 @@ use crate::shard::Shard;
 
 /// The number of small wills that may be accepted at once for blocks that nothing else passes.
 const SMALL_WILLS_MAX: u64 = 10_000;
+/// A device's state varies in length, so its retained message may grow by this much in a block.
+const REPLACEMENT_GROWTH_BYTES_MAX: u64 = 1024;
 const SEARCHED_DESTINATIONS_MAX: usize = 200;
 
 /// Why a publish must wait.
@@ -197,6 +199,13 @@ impl Shard {
 
     pub(crate) fn block_of_retained(&self) -> Option<PublishBlock> {
         self.block_of_backlog(BacklogId::Retained)
+    }
+
+    /// Returns the block that a retained message meets if it replaces one of `old_bytes`.
+    pub(crate) fn block_of_replacement(&self, old_bytes: u64, bytes: u64) -> Option<PublishBlock> {
+        let growth = bytes.saturating_sub(old_bytes);
+        self.block_of_retained()
+            .filter(|block| growth > block.remaining_bytes.min(REPLACEMENT_GROWTH_BYTES_MAX))
     }
 
     pub(crate) fn block_of_quota(&self) -> Option<PublishBlock> {

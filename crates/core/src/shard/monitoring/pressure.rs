@@ -85,6 +85,13 @@ impl Pressure {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Weight {
+    pub(super) bytes: u64,
+    /// The weight of all backlogs that share the same messages, by which the heaviest are chosen.
+    pub(super) group_bytes: u64,
+}
+
 /// The weights of the backlogs that are not blocked, over all shards of a node.
 ///
 /// Backlogs that are being drained are summed separately, so that a burst in one of them is not
@@ -100,6 +107,8 @@ pub struct Weights {
     taken: PerResource<SizeSum>,
     /// The disk space that they had before.
     earlier_disk_bytes: u64,
+    /// The size of the backlogs that have been blocked only together with others.
+    joint_bytes: PerResource<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -118,10 +127,10 @@ impl Weights {
     /// From this number on, backlogs with slow consumers can use up the space although none is large.
     pub const MANY_BACKLOGS: u64 = 8;
 
-    pub(super) fn add(&mut self, resource: Resource, is_drained: bool, weight: u64) {
+    pub(super) fn add(&mut self, resource: Resource, is_drained: bool, weight: Weight) {
         let sum = self.sum_mut(resource, is_drained);
-        sum.total = sum.total.saturating_add(weight);
-        sum.largest = sum.largest.max(weight);
+        sum.total = sum.total.saturating_add(weight.bytes);
+        sum.largest = sum.largest.max(weight.group_bytes);
     }
 
     /// Adds space for which other backlogs are blamed, because its own backlog cannot grow.
@@ -151,6 +160,14 @@ impl Weights {
         if resource == Resource::Disk {
             self.earlier_disk_bytes += bytes - taken_bytes;
         }
+    }
+
+    pub(super) fn add_joint(&mut self, resource: Resource, bytes: u64) {
+        *self.joint_bytes.get_mut(resource) += bytes;
+    }
+
+    pub(super) fn joint_bytes(&self, resource: Resource) -> u64 {
+        *self.joint_bytes.get(resource)
     }
 
     pub(super) fn taken_count(&self, resource: Resource) -> u64 {
@@ -195,6 +212,7 @@ impl Weights {
             blocked: self.blocked,
             taken: self.taken,
             earlier_disk_bytes: self.earlier_disk_bytes,
+            joint_bytes: self.joint_bytes,
             ..Self::default()
         }
     }
@@ -210,17 +228,17 @@ impl Weights {
     }
 
     /// Returns the weight for which a backlog is blamed. Each of the heaviest is blamed for all.
-    pub(super) fn blame(&self, resource: Resource, is_drained: bool, weight: u64) -> u64 {
+    pub(super) fn blame(&self, resource: Resource, is_drained: bool, weight: Weight) -> u64 {
         let sums = if is_drained {
             &self.drained
         } else {
             &self.abandoned
         };
         let sum = sums.get(resource);
-        if weight > sum.largest / 2 {
-            sum.total.max(weight)
+        if weight.group_bytes > sum.largest / 2 {
+            sum.total.max(weight.bytes)
         } else {
-            weight
+            weight.bytes
         }
     }
 

@@ -207,10 +207,14 @@ impl Shard {
         if blocks.blocked_count == 0 {
             tracked.forwarded_bytes = 0;
         }
-        let stays_blocked = match &tracked.block {
+        let stays_blocked = match &mut tracked.block {
             None => false,
             Some(block) if *blocks.pressure.get(block.resource) == Stage::Normal => false,
-            Some(block) if block.cause == id => !tracked.growth.try_resume(block),
+            Some(block) if block.cause == id => {
+                let has_sum_halved =
+                    tracked.was_blocked_jointly && block.has_sum_halved(&blocks.known);
+                !tracked.growth.try_resume(block) && !has_sum_halved
+            }
             Some(_) => feeds_blocked_backlog,
         };
         if stays_blocked {
@@ -285,9 +289,12 @@ impl Shard {
             && block.cause == id
             && tracked.growth.is_drained
         {
-            measured.add_blocked(block.resource, tracked.growth.bytes(block.resource));
+            measured.add_blocked(block.resource, tracked.growth.own_bytes(block.resource));
         }
         for resource in Resource::ALL {
+            if tracked.was_blocked_jointly {
+                measured.add_joint(resource, tracked.growth.bytes(resource));
+            }
             if *blocks.pressure.get(resource) >= Stage::Throttling {
                 continue;
             }
@@ -295,7 +302,7 @@ impl Shard {
                 let growth = &tracked.growth;
                 measured.add_cause(
                     resource,
-                    growth.bytes(resource),
+                    growth.own_bytes(resource),
                     growth.taken_bytes(resource),
                 );
             }

@@ -64,7 +64,7 @@ impl Shard {
             .tracked
             .entry(id)
             .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, queue)));
-        if tracked.block_for(queues, id, Resource::Disk) {
+        if tracked.block_for(queues, id, Resource::Disk, true) {
             blocks.blocked_count += 1;
         }
         self.monitoring.update_flags();

@@ -201,8 +201,11 @@ impl Shard {
             .map(|target| target.session);
         let block = self.find_block_among(queues.chain(sessions), message.body_bytes);
         if message.retain && message.body_bytes > 0 {
-            return PublishBlock::stricter(block, self.block_of_retained())
-                .or_else(|| self.block_of_quota());
+            let of_retained = match self.sessions.retained.get(message.topic) {
+                Some(old) => self.block_of_replacement(old.extent.body_bytes, message.body_bytes),
+                None => self.block_of_retained(),
+            };
+            return PublishBlock::stricter(block, of_retained).or_else(|| self.block_of_quota());
         }
         block
     }

@@ -1,0 +1,79 @@
+//! Backlogs that share their messages, or are blocked only together.
+
+use menzil_model::Table;
+
+use super::{KIB, LOW_DISK, blocked, feed, review, take, world_with};
+use crate::support::{World, key};
+
+/// Binds the queues `0` and so on to the exchange `all`.
+fn world_with_fan_out(queue_count: usize) -> World {
+    let mut world = world_with(&["other"], LOW_DISK);
+    world.declare_exchange("all", "fanout", Table::empty());
+    for number in 0..queue_count {
+        world.declare(&number.to_string());
+        world.bind(&number.to_string(), "all", "");
+    }
+    world
+}
+
+/// Broadcasts messages of 64 KiB until a backlog is blocked, and returns their number.
+fn broadcast_until_blocked(world: &mut World, mut after_each: impl FnMut(&mut World)) -> usize {
+    let is_blocked = |_: &usize| {
+        world.publish("all", "", &"x".repeat(64 * KIB));
+        after_each(world);
+        review(world).blocked_count > 0
+    };
+    (1..200).find(is_blocked).expect("a block")
+}
+
+#[test]
+fn a_broadcast_is_blocked_like_one_queue_and_spares_a_smaller_one() {
+    let mut world = world_with_fan_out(1000);
+    feed(&mut world, "other", 1);
+    let count = broadcast_until_blocked(&mut world, |_| {});
+    assert!((14..=16).contains(&count), "{count}");
+    assert_eq!(review(&mut world).blocked_count, 1000);
+}
+
+#[test]
+fn a_burst_to_many_consumed_queues_counts_once() {
+    let mut world = world_with_fan_out(100);
+    world.qos(key(1, 1), 1);
+    for number in 0..100 {
+        world.consume(key(1, 1), &number.to_string(), &number.to_string());
+    }
+    let count = broadcast_until_blocked(&mut world, |_| {});
+    assert!((60..=68).contains(&count), "{count}");
+}
+
+#[test]
+fn the_one_queue_that_keeps_a_broadcast_is_blamed_for_all_of_it() {
+    let mut world = world_with_fan_out(100);
+    let count = broadcast_until_blocked(&mut world, |world| {
+        for number in 1..100 {
+            take(world, &number.to_string(), 1);
+        }
+    });
+    assert!((15..=18).contains(&count), "{count}");
+    assert_eq!(blocked(&mut world), ["queue '0'"]);
+}
+
+#[test]
+fn a_backlog_that_was_blocked_with_others_resumes_when_they_are_drained() {
+    let mut world = world_with(&["flood"], LOW_DISK);
+    feed(&mut world, "flood", 20);
+    for number in 0..100 {
+        world.declare(&number.to_string());
+        feed(&mut world, &number.to_string(), 1);
+    }
+    let mut drain = |numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            take(&mut world, &number.to_string(), 1);
+        }
+        review(&mut world);
+        review(&mut world).blocked_count
+    };
+    assert_eq!(drain(0..0), 101);
+    assert_eq!(drain(0..10), 91);
+    assert_eq!(drain(10..99), 1, "the flood stays blocked");
+}
