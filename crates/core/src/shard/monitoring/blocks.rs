@@ -16,7 +16,7 @@ use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
-use super::sharing::{Recipients, Sharing};
+use super::sharing::Recipients;
 use super::stall::StallCredit;
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
@@ -305,10 +305,10 @@ impl Blocks {
                     if measurement.accumulates() { bytes } else { 0 },
                 );
             }
-            let sharing = recipients
+            let sharing_count = recipients
                 .as_ref()
-                .map_or(Sharing::NONE, |all| all.sharing_of(&measurement));
-            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing));
+                .map_or(1, |all| all.count_for(&measurement));
+            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing_count));
             excess_bytes = excess_bytes.max(self.excess_bytes(id));
         }
         if growing_count > 0 || is_over_quota {
@@ -329,13 +329,7 @@ impl Blocks {
             // The message may replace another, so it is counted only once it is stored.
             quota.observe(BacklogId::Retained, &measurement, 0);
         }
-        let is_growing = self.track(
-            queues,
-            BacklogId::Retained,
-            measurement,
-            bytes,
-            Sharing::NONE,
-        );
+        let is_growing = self.track(queues, BacklogId::Retained, measurement, bytes, 1);
         if is_growing || self.quota_block().is_some() {
             charged_bytes(bytes + ENTRY_BYTES, self.excess_bytes(BacklogId::Retained))
         } else {
@@ -367,7 +361,7 @@ impl Blocks {
     ) {
         let measurement = Measurement::of(queues, target);
         let target = BacklogId::Queue(target);
-        self.track(queues, target, measurement, bytes, Sharing::NONE);
+        self.track(queues, target, measurement, bytes, 1);
         let Some(block) = self.block_of(target) else {
             return;
         };
@@ -436,7 +430,7 @@ impl Blocks {
         id: BacklogId,
         measurement: Measurement,
         bytes: u64,
-        sharing: Sharing,
+        sharing_count: u64,
     ) -> bool {
         let keeps_up = measurement.has_consumer && measurement.is_empty();
         if !self.pressure.is_near_limit() || (keeps_up && !self.tracked.contains_key(&id)) {
@@ -458,7 +452,10 @@ impl Blocks {
                 .received_bytes += bytes + ENTRY_BYTES;
         }
         tracked.update(measurement, self.database_bytes);
-        tracked.growth.sharing = sharing;
+        tracked
+            .growth
+            .sharing
+            .add(&measurement, bytes, sharing_count);
         if tracked.block_if_blamed(queues, id, self.pressure, &self.known) {
             self.blocked_count += 1;
         }

@@ -86,7 +86,7 @@ impl Growth {
                 memory: Size::new(measurement.memory_bytes),
             },
             removed_count_at_start: measurement.removed_count,
-            sharing: Sharing::NONE,
+            sharing: Sharing::default(),
             is_drained: measurement.has_consumer,
             is_at_limit: measurement.is_at_limit,
             peak_bytes: 0,
@@ -149,7 +149,7 @@ impl Growth {
         let bytes = self.weight_bytes(resource);
         Weight {
             bytes,
-            group_bytes: bytes.saturating_mul(self.sharing.count),
+            group_bytes: bytes.saturating_mul(self.sharing.count()),
         }
     }
 
@@ -184,7 +184,7 @@ impl Growth {
 
     pub(super) fn sharing_count(&self, resource: Resource) -> u64 {
         match resource {
-            Resource::Disk => self.sharing.divisor,
+            Resource::Disk => self.sharing.divisor(),
             Resource::Memory => 1,
         }
     }

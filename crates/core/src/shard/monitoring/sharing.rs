@@ -1,29 +1,52 @@
 //! Estimates how many backlogs share the disk space of their messages, which are stored once.
 //!
-//! Only the recipients of a backlog's last message are known. It is taken to share all its messages
-//! with those that are drained in the same way, and are at least about as large.
+//! A backlog is taken to share a message with the recipients that are drained in the same way and
+//! are at least about as large, because those keep it for as long.
 
 use super::backlog::{ENTRY_BYTES, Measurement};
 
 /// The disk space of an entry, however many backlogs share its message.
 const SHARED_ENTRY_BYTES: u64 = 16;
-/// Even the smallest messages can be divided by this number.
-const DIVISOR_MAX_MIN: u64 = 16;
+/// The parts of a message are summed in this fraction of a byte.
+const UNITS_PER_BYTE: u64 = 1024;
 const SIZE_CLASS_COUNT: usize = u64::BITS as usize + 1;
 
-#[derive(Clone, Copy, Debug)]
+/// The sums over the recent messages of one backlog, in [`UNITS_PER_BYTE`].
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sharing {
-    /// The number of backlogs that have the same messages.
-    pub(super) count: u64,
-    /// The number by which the disk space of each of them is divided.
-    pub(super) divisor: u64,
+    received: u64,
+    /// Each message is divided by the number of its recipients.
+    divided: u64,
+    /// The same, but at least [`SHARED_ENTRY_BYTES`].
+    stored: u64,
 }
 
 impl Sharing {
-    pub(super) const NONE: Self = Self {
-        count: 1,
-        divisor: 1,
-    };
+    /// Adds a message that `recipient_count` backlogs share. `held` is the backlog without it.
+    pub(super) fn add(&mut self, held: &Measurement, message_bytes: u64, recipient_count: u64) {
+        // The messages that have left lose their influence.
+        let held_units = held.disk_bytes.saturating_mul(UNITS_PER_BYTE);
+        while self.received / 2 > held_units {
+            self.received /= 2;
+            self.divided /= 2;
+            self.stored /= 2;
+        }
+        let units = (message_bytes + ENTRY_BYTES) * UNITS_PER_BYTE;
+        let part = units / recipient_count;
+        self.received += units;
+        self.divided += part;
+        self.stored += part.max(SHARED_ENTRY_BYTES * UNITS_PER_BYTE);
+    }
+
+    /// Returns the average number of backlogs that have the same messages.
+    pub(super) fn count(&self) -> u64 {
+        (self.received / self.divided.max(1)).max(1)
+    }
+
+    /// Returns the number by which the backlog's disk space is divided.
+    pub(super) fn divisor(&self) -> u64 {
+        (self.received / self.stored.max(1)).max(1)
+    }
 }
 
 /// The recipients of one message.
@@ -52,16 +75,10 @@ impl Recipients {
         }
     }
 
-    pub(super) fn sharing_of(&self, recipient: &Measurement) -> Sharing {
+    /// Returns how many recipients share the message with this one, including itself.
+    pub(super) fn count_for(&self, recipient: &Measurement) -> u64 {
         let count = self.counts[kind(recipient)][size_class(recipient, self.message_bytes)];
-        let count = u64::from(count).max(1);
-        let average_bytes =
-            (recipient.message_bytes + self.message_bytes) / (recipient.message_count + 1);
-        let divisor_max = ((average_bytes + ENTRY_BYTES) / SHARED_ENTRY_BYTES).max(DIVISOR_MAX_MIN);
-        Sharing {
-            count,
-            divisor: count.min(divisor_max),
-        }
+        u64::from(count).max(1)
     }
 }
 

@@ -59,6 +59,23 @@ fn the_one_queue_that_keeps_a_broadcast_is_blamed_for_all_of_it() {
 }
 
 #[test]
+fn own_messages_and_broadcasts_do_not_change_each_others_weight() {
+    let send_own = |world: &mut World, bytes| {
+        for number in 0..100 {
+            world.publish("", &number.to_string(), &"x".repeat(bytes));
+        }
+    };
+    let mut world = world_with_fan_out(100);
+    let count = broadcast_until_blocked(&mut world, |world| send_own(world, 1));
+    assert!((12..=16).contains(&count), "{count}");
+
+    let mut world = world_with_fan_out(100);
+    send_own(&mut world, 32 * KIB);
+    world.publish("all", "", "small");
+    assert_eq!(review(&mut world).blocked_count, 100);
+}
+
+#[test]
 fn a_backlog_that_was_blocked_with_others_resumes_when_they_are_drained() {
     let mut world = world_with(&["flood"], LOW_DISK);
     feed(&mut world, "flood", 20);
