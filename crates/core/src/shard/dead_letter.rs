@@ -76,13 +76,10 @@ impl WaitRules {
         let settings = queue.settings.dead_letters.as_deref();
         let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once);
         let rejects_publishes = queue.settings.overflow == Overflow::RejectPublish;
-        // An entry dropped by a length limit cannot wait in its queue.
+        let retries_refusals = is_at_least_once || rejects_publishes;
+        // An entry that a length limit drops may wait only for a block, which also stops the queue's
+        // publishers. It must not get behind those that wait for room.
         let may_wait = attempt.reason != DeadLetterReason::MaxLength;
-        // A queue that deletes itself would take its waiting dead letters with it.
-        let is_temporary = queue.settings.expires.is_some()
-            || queue.definition.auto_delete
-            || queue.definition.exclusive
-            || !queue.definition.durable;
         // Without the wait, the dead letter would have left before its policy was removed.
         let has_lost_exchange = settings.is_none()
             && queue
@@ -90,9 +87,9 @@ impl WaitRules {
                 .as_ref()
                 .is_some_and(|pending| !pending.is_missing_from_journal(attempt));
         Self {
-            waits_for_block: may_wait && !is_temporary,
-            waits_for_route: may_wait && (is_at_least_once || has_lost_exchange),
-            waits_for_capacity: may_wait && (is_at_least_once || rejects_publishes),
+            waits_for_block: (may_wait || !retries_refusals) && !is_temporary(queue),
+            waits_for_route: (may_wait && is_at_least_once) || has_lost_exchange,
+            waits_for_capacity: may_wait && retries_refusals,
         }
     }
 
@@ -105,6 +102,14 @@ impl WaitRules {
         let must_wait = self.waits_for_capacity && !admission.refused_by.is_empty();
         must_wait.then(|| DeadLetterResult::Refused(admission.refused_by.clone()))
     }
+}
+
+/// Whether a queue can delete itself, and would take its waiting dead letters with it.
+pub(super) fn is_temporary(queue: &Queue) -> bool {
+    queue.settings.expires.is_some()
+        || queue.definition.auto_delete
+        || queue.definition.exclusive
+        || !queue.definition.durable
 }
 
 /// Builds the fact that removes a dead letter's entry from its source queue.
@@ -252,7 +257,15 @@ impl Shard {
         }
         if rules.waits_for_block && self.monitoring.has_blocks() {
             let mut blocked = publish.targets.clone();
-            blocked.retain(|target| *target != id && self.holds_back_forwarded(*target));
+            let is_copied = blocked.len() > 1;
+            let holds_back = |target| match reason {
+                DeadLetterReason::MaxLength => self.holds_back_overflow(id, target),
+                _ => self.holds_back_forwarded(target),
+            };
+            blocked.retain(|target| {
+                *target != id
+                    && (holds_back(*target) || (is_copied && self.quota_holds_back_copies(*target)))
+            });
             if !blocked.is_empty() {
                 return DeadLetterResult::Refused(blocked);
             }

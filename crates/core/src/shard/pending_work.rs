@@ -86,7 +86,10 @@ impl Shard {
             self.expire_and_dead_letter(cx, id, slot);
         }
         self.queues.update_message_memory_usage(id, slot);
-        if self.dead_letter_state.has_blocked_source_queues() && !self.holds_back_forwarded(id) {
+        if self.dead_letter_state.has_blocked_source_queues()
+            && !self.holds_back_forwarded(id)
+            && !self.quota_holds_back_copies(id)
+        {
             self.dead_letter_state
                 .wake_blocked_source_queues(&mut self.queues, id);
         }

@@ -146,7 +146,9 @@ fn after_a_restart_a_large_backlog_is_blocked_once_it_grows() {
     world.shard.set_pressure(LOW_DISK);
     assert!(blocked(&mut world).is_empty());
     feed(&mut world, "large", 1);
-    feed(&mut world, "modest", 1);
+    assert!(blocked(&mut world).is_empty(), "a trickle is no cause");
+    feed(&mut world, "large", 8);
+    feed(&mut world, "modest", 2);
     assert_eq!(blocked(&mut world), ["queue 'large'"]);
 }
 
@@ -454,4 +456,37 @@ fn a_large_backlog_that_is_drained_may_vary_by_a_sixteenth() {
     assert!(blocked(&mut world).is_empty());
     feed(&mut world, "q", 4);
     assert_eq!(blocked(&mut world), ["queue 'q'"]);
+}
+
+#[test]
+fn a_backlog_is_not_blocked_if_its_own_limit_fits() {
+    for kind in ["classic", "stream"] {
+        for (bytes_max, is_blocked) in [(3_000_000, false), (30_000_000, true)] {
+            let mut world = world_with(&[], LOW_DISK);
+            let limited = arguments(&[
+                ("x-queue-type", Value::LongString(kind.as_bytes())),
+                ("x-max-length-bytes", Value::I32(bytes_max)),
+            ]);
+            world.declare_with("q", true, limited);
+            for _ in 0..60 {
+                feed(&mut world, "q", 1);
+                review(&mut world);
+            }
+            assert_eq!(world.shard.unblock_count(), 0, "{kind}");
+            assert_eq!(world.shard.has_blocks(), is_blocked, "{kind}");
+        }
+    }
+}
+
+#[test]
+fn a_stream_with_a_reader_may_grow_like_a_consumed_queue() {
+    let mut world = world_with(&[], LOW_DISK);
+    let stream = arguments(&[("x-queue-type", Value::LongString(b"stream"))]);
+    world.declare_with("s", true, stream);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "s", "reader");
+    feed(&mut world, "s", 60);
+    assert!(blocked(&mut world).is_empty());
+    feed(&mut world, "s", 10);
+    assert_eq!(blocked(&mut world), ["stream 's'"]);
 }

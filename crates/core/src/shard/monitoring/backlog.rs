@@ -119,10 +119,14 @@ pub(super) struct Measurement {
     pub(super) removed_count: u64,
     /// Whether a consumer removes messages. The readers of a stream do not.
     pub(super) has_consumer: bool,
+    /// Whether the backlog is a stream that is being read.
+    pub(super) has_reader: bool,
     /// Identifies the oldest unsettled entry, if consumers hold unacknowledged deliveries.
     pub(super) oldest_delivery: Option<u64>,
     /// Whether the backlog has reached a limit of its own.
     pub(super) is_at_limit: bool,
+    /// The multiple of its size, in percent, by which its own limit still lets it grow.
+    pub(super) room_percent: Option<u64>,
 }
 
 impl Measurement {
@@ -151,7 +155,9 @@ impl Measurement {
             memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
             removed_count: 0,
             has_consumer: session.is_connected(),
+            has_reader: false,
             oldest_delivery: None,
+            room_percent: None,
             is_at_limit: backlog.count > 0
                 && session.settings.exceeds_length_limit(
                     slightly_above(backlog.count, backlog.count),
@@ -188,13 +194,23 @@ impl Measurement {
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,
+            has_reader: stream.is_some() && queue.has_consumer_or_mqtt_client(),
             oldest_delivery: oldest_delivery(queue, has_consumer),
+            room_percent: if key_bytes == 0 {
+                room_percent(queue)
+            } else {
+                None
+            },
             is_at_limit: is_at_limit(queue),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.disk_bytes + self.memory_bytes == 0
+    }
+
+    pub(super) fn is_consumed(&self) -> bool {
+        self.has_consumer || self.has_reader
     }
 
     /// Whether a new message is certain to make the backlog larger for some time.
@@ -226,19 +242,40 @@ fn is_at_limit(queue: &Queue) -> bool {
 
 /// Whether a few more ready messages would exceed a limit of the backlog.
 pub(super) fn is_nearly_full(queue: &Queue) -> bool {
+    let count = queue.index.ready_count();
+    limits(queue).any(|(amount, max)| slightly_above(amount, count) > max)
+}
+
+/// The limits do not apply to unacknowledged messages, so those count as further room.
+fn room_percent(queue: &Queue) -> Option<u64> {
+    let index = &queue.index;
+    let unsettled_percent = index.unsettled_count() * 100 / index.len().max(1);
+    limits(queue)
+        .map(|(amount, max)| max.saturating_sub(amount).saturating_mul(100) / amount.max(1))
+        .min()
+        .map(|percent| percent.saturating_add(1 + unsettled_percent))
+}
+
+/// Returns the current amount and the maximum for each limit of the backlog.
+fn limits(queue: &Queue) -> impl Iterator<Item = (u64, u64)> {
     let index = &queue.index;
     let count = index.ready_count();
-    let reaches =
-        |amount, max: Option<u64>| max.is_some_and(|max| slightly_above(amount, count) > max);
-    if let Some(stream) = queue.settings.stream {
-        reaches(index.ready_total_bytes(), stream.bytes_max)
+    let limits = if let Some(stream) = queue.settings.stream {
+        [(count, None), (index.ready_total_bytes(), stream.bytes_max)]
     } else if let Some(state) = queue.role.retention_state() {
-        reaches(count, state.retention.length_max)
-            || reaches(index.ready_bytes(), state.retention.bytes_max)
+        [
+            (count, state.retention.length_max),
+            (index.ready_bytes(), state.retention.bytes_max),
+        ]
     } else {
-        reaches(count, queue.settings.length_max)
-            || reaches(queue.ready_size_for_limit(), queue.settings.bytes_max)
-    }
+        [
+            (count, queue.settings.length_max),
+            (queue.ready_size_for_limit(), queue.settings.bytes_max),
+        ]
+    };
+    limits
+        .into_iter()
+        .filter_map(|(amount, max)| Some((amount, max?)))
 }
 
 /// Adds an average entry and 3 % to the total of `count` entries. Messages differ in size, so a

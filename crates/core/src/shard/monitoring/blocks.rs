@@ -151,6 +151,7 @@ impl TrackedBacklog {
             // With its indexes, a document takes up to about twice the size of its message.
             measurement.disk_bytes +=
                 (database_bytes - share.database_bytes_min).min(2 * share.kept_bytes());
+            measurement.room_percent = None;
             // The writer uses memory for as long as new messages keep it behind.
             if self.growth.is_drained {
                 let waiting_bytes = measurement.message_bytes.min(share.received_bytes);

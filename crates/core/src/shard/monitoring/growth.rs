@@ -10,8 +10,8 @@ pub(super) const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
 /// A backlog that is being drained may grow by half of the headroom, and any other by an eighth.
 const DRAINED_GROWTH_FACTOR: u64 = 2;
 const ABANDONED_GROWTH_FACTOR: u64 = 8;
-/// A backlog that is being drained may vary by a sixteenth of its size, but at most by this much.
-const DRAINED_VARIATION_BYTES_MAX: u64 = 32 << 20;
+/// A backlog's earlier size counts once it has grown by a sixteenth, or by this much.
+const VARIATION_BYTES_MAX: u64 = 32 << 20;
 /// A backlog at its own limit is level after this many reviews, about a second, without a new peak.
 const LEVEL_REVIEWS: u8 = 10;
 /// A full backlog may vary by half of its size, but at least by this much.
@@ -22,9 +22,10 @@ pub(super) struct Growth {
     sizes: PerResource<Size>,
     removed_count_at_start: u64,
     pub(super) sharing: Sharing,
-    /// Whether the backlog has a consumer, or messages have left it.
+    /// Whether the backlog has a consumer or a reader, or messages have left it.
     pub(super) is_drained: bool,
     pub(super) is_at_limit: bool,
+    room_percent: Option<u64>,
     /// The largest recent size at that limit, and the reviews since it was reached.
     peak_bytes: u64,
     reviews_since_peak: u8,
@@ -87,7 +88,8 @@ impl Growth {
             },
             removed_count_at_start: measurement.removed_count,
             sharing: Sharing::default(),
-            is_drained: measurement.has_consumer,
+            is_drained: measurement.is_consumed(),
+            room_percent: measurement.room_percent,
             is_at_limit: measurement.is_at_limit,
             peak_bytes: 0,
             reviews_since_peak: 0,
@@ -98,7 +100,7 @@ impl Growth {
         self.sizes.disk.update(measurement.disk_bytes);
         self.sizes.memory.update(measurement.memory_bytes);
         self.is_drained =
-            measurement.has_consumer || measurement.removed_count > self.removed_count_at_start;
+            measurement.is_consumed() || measurement.removed_count > self.removed_count_at_start;
         if measurement.is_at_limit && !self.is_at_limit {
             self.sizes.disk.has_filled = true;
             self.sizes.memory.has_filled = true;
@@ -110,6 +112,7 @@ impl Growth {
             self.reviews_since_peak = 0;
         }
         self.is_at_limit = measurement.is_at_limit;
+        self.room_percent = measurement.room_percent;
     }
 
     pub(super) fn count_review(&mut self) {
@@ -166,9 +169,8 @@ impl Growth {
         if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
             return 0;
         }
-        let variation_bytes =
-            (size.bytes_min / 16).clamp(IGNORED_GROWTH_BYTES, DRAINED_VARIATION_BYTES_MAX);
-        let is_varying = self.is_drained && growth <= variation_bytes;
+        let is_varying = growth <= (size.bytes_min / 16).min(VARIATION_BYTES_MAX)
+            || (self.is_drained && growth <= IGNORED_GROWTH_BYTES);
         let earlier_bytes = if self.is_at_limit || is_varying {
             0
         } else {
@@ -179,7 +181,14 @@ impl Growth {
         } else {
             ABANDONED_GROWTH_FACTOR
         };
-        (earlier_bytes + growth * factor).div_ceil(self.sharing_count(resource))
+        let mut bytes = earlier_bytes + growth * factor;
+        if let Some(percent) = self.room_percent {
+            // The backlog will stop by itself, so it matters only if the rest does not fit. Its growth
+            // counts too, because the room is underestimated if the messages get larger.
+            let room_bytes = size.bytes.saturating_mul(percent) / 100;
+            bytes = bytes.min(room_bytes.max(growth) * DRAINED_GROWTH_FACTOR);
+        }
+        bytes.div_ceil(self.sharing_count(resource))
     }
 
     pub(super) fn sharing_count(&self, resource: Resource) -> u64 {

@@ -11,6 +11,7 @@ use super::pressure::Stage;
 use super::stall::StallCredit;
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
+use crate::shard::dead_letter::is_temporary;
 
 /// The number of small wills that may be accepted at once for blocks that nothing else passes.
 const SMALL_WILLS_MAX: u64 = 10_000;
@@ -276,19 +277,53 @@ impl Shard {
     /// a queue whose own dead letters wait do not, because the two queues may wait for each other.
     #[inline]
     pub(crate) fn holds_back_forwarded(&self, id: QueueId) -> bool {
+        self.monitoring.blocks.blocked_count > 0
+            && (self.has_used_up_excess(id) || self.passes_dead_letters_to_full_backlog(id))
+    }
+
+    /// Like [`Self::holds_back_forwarded`], for the dead letters of a length limit. They would make their
+    /// source exceed that limit, so they wait only as a last resort, and once its publishers do.
+    pub(crate) fn holds_back_overflow(&self, source: QueueId, target: QueueId) -> bool {
         let blocks = &self.monitoring.blocks;
-        blocks.blocked_count > 0
+        self.holds_back_forwarded(target)
+            && blocks.block_of(BacklogId::Queue(source)).is_some()
             && blocks
-                .block_of(BacklogId::Queue(id))
-                .is_some_and(|block| block.is_losing_space(blocks.pressure))
+                .own_excess(BacklogId::Queue(target))
+                .is_some_and(|excess| excess.exemption() == Exemption::Nobody)
+    }
+
+    fn has_used_up_excess(&self, id: QueueId) -> bool {
+        let blocks = &self.monitoring.blocks;
+        blocks
+            .block_of(BacklogId::Queue(id))
+            .is_some_and(|block| block.is_losing_space(blocks.pressure))
             && blocks
                 .own_excess(BacklogId::Queue(id))
                 .is_some_and(|excess| excess.remaining_bytes() == 0)
-            && self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(|queue| queue.pending_dead_letters.is_none())
+            && self.has_no_waiting_dead_letters(id)
+    }
+
+    /// The dead letters of a temporary queue cannot wait, so a retry loop must stop in front of it.
+    fn passes_dead_letters_to_full_backlog(&self, id: QueueId) -> bool {
+        let block = self.monitoring.blocks.block_of(BacklogId::Queue(id));
+        matches!(block.map(|own| own.cause), Some(BacklogId::Queue(cause)) if self.has_used_up_excess(cause))
+            && self.queues.by_id.get(&id).is_some_and(is_temporary)
+    }
+
+    /// Whether a dead letter with several recipients must wait for this one, because its copies would
+    /// take the virtual host further beyond `max-bytes`. Draining the queue ends that wait.
+    pub(crate) fn quota_holds_back_copies(&self, id: QueueId) -> bool {
+        self.block_of_quota()
+            .is_some_and(|block| !block.has_exemptions())
+            && Measurement::of(&self.queues.by_id, id).message_bytes > IGNORED_GROWTH_BYTES
+            && self.has_no_waiting_dead_letters(id)
+    }
+
+    fn has_no_waiting_dead_letters(&self, id: QueueId) -> bool {
+        self.queues
+            .by_id
+            .get(&id)
+            .is_some_and(|queue| queue.pending_dead_letters.is_none())
     }
 
     /// Whether more due messages than usual may wait in memory, so that those behind them can pass.

@@ -242,6 +242,16 @@ impl Weights {
         }
     }
 
+    /// Whether they exceed the headroom, and no single backlog or broadcast is the main cause.
+    pub fn exceed_jointly(&self, pressure: Pressure) -> bool {
+        Resource::ALL.into_iter().any(|resource| {
+            let stage = self.reduced_stage(pressure, resource);
+            [self.drained.get(resource), self.abandoned.get(resource)]
+                .iter()
+                .any(|sum| stage.blocks_weight(sum.total) && sum.largest < sum.total / 4 * 3)
+        })
+    }
+
     /// Whether the backlogs together exceed the headroom, so that some must be blocked.
     pub fn exceed(&self, pressure: Pressure) -> bool {
         Resource::ALL.into_iter().any(|resource| {

@@ -28,7 +28,7 @@ impl Shard {
             let measurement = Measurement::of(queues, id);
             let tracked = self.monitoring.blocks.tracked.get(&BacklogId::Queue(id));
             let is_drained =
-                measurement.has_consumer || tracked.is_some_and(|own| own.growth.is_drained);
+                measurement.is_consumed() || tracked.is_some_and(|own| own.growth.is_drained);
             if is_drained == are_drained
                 && !id.is_backlog()
                 && !measurement.is_at_limit

@@ -285,3 +285,80 @@ fn a_delayed_message_passes_very_many_that_wait_for_a_blocked_queue() {
     assert_eq!(world.drain("other"), ["last"]);
     assert!(review(&mut world).largest[0].holds_back_forwarded);
 }
+
+#[test]
+fn the_dead_letters_of_a_new_length_limit_wait_in_order() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare("dead");
+    world.declare_dead_lettering("source", "dead", &[]);
+    let bodies: Vec<_> = (0..200)
+        .map(|number| format!("{number:4}").repeat(16 * KIB))
+        .collect();
+    for body in &bodies {
+        world.publish("", "source", body);
+    }
+    world.shard.set_pressure(LOW_DISK);
+    world.set("p", "source", &[("max-length", Value::I64(10))]);
+    let settle = |world: &mut World| {
+        for _ in 0..50 {
+            world.tick(1000);
+        }
+        world.drain("dead")
+    };
+    let mut received = settle(&mut world);
+    assert!(received.len() < 120, "{}", received.len());
+    world.restart_from_checkpoint();
+    received.extend(settle(&mut world));
+    assert!(received == bodies[..190], "{} dead letters", received.len());
+    assert!(world.drain("source") == bodies[190..]);
+}
+
+/// Rejects one message again and again, which leaves a copy in `audit` each time. Returns the number of copies.
+fn run_retry_loop(world: &mut World, work_arguments: &[(&str, Value<'_>)]) -> usize {
+    world.declare_exchange("dlx", "fanout", Table::empty());
+    let mut settings = vec![("x-dead-letter-exchange", Value::LongString(b"dlx"))];
+    settings.extend_from_slice(work_arguments);
+    world.declare_with("work", true, arguments(&settings));
+    world.declare_dead_lettering("wait", "work", &[("x-message-ttl", Value::I32(50))]);
+    for queue in ["audit", "wait"] {
+        world.bind(queue, "dlx", "");
+    }
+    world.publish("", "work", &"x".repeat(512 * KIB));
+    let mut delivery_count = world.consume(key(1, 1), "work", "worker").len();
+    let mut tag = 0;
+    for _ in 0..150 {
+        if delivery_count > 0 {
+            tag += 1;
+            let reject = Request::Reject {
+                delivery_tag: DeliveryTag(tag),
+                multiple: false,
+                requeue: false,
+                method: Rejection::Reject,
+            };
+            world.request(key(1, 1), reject);
+        }
+        review(world);
+        delivery_count = world.tick(1000).len();
+    }
+    world.drain("audit").len()
+}
+
+#[test]
+fn a_retry_loop_stops_in_front_of_a_queue_that_can_expire() {
+    let mut world = world_with(&["audit"], LOW_DISK);
+    let count = run_retry_loop(&mut world, &[("x-expires", Value::I32(3_600_000))]);
+    assert!((5..20).contains(&count), "{count}");
+    review(&mut world);
+    assert_eq!(world.tick(1000).len(), 1, "the loop continues");
+}
+
+#[test]
+fn a_retry_loop_stops_at_the_excess_of_a_quota() {
+    let mut world = world_with(&["audit"], Pressure::default());
+    world.shard.set_quota(Some(1 << 20));
+    let count = run_retry_loop(&mut world, &[]);
+    assert!((90..110).contains(&count), "{count}");
+    review(&mut world);
+    let delivery_count: usize = (0..3).map(|_| world.tick(1000).len()).sum();
+    assert_eq!(delivery_count, 1, "the loop continues");
+}

@@ -125,7 +125,7 @@ impl BacklogMonitor {
             self.checks_to_skip = slice_count / SLICES_PER_CHECK;
 
             let has_many_causes = reviewed.iter().any(|(_, pressure)| {
-                weights.exceed(*pressure) || is_burst_arriving(node, pressure.disk)
+                weights.exceed_jointly(*pressure) || is_burst_arriving(node, pressure.disk)
             });
             if has_many_causes
                 && self
