@@ -127,7 +127,7 @@ def test_many_abandoned_queues_are_blocked_before_each_has_grown(node):
         settled_publish(publisher, 1, "", f"q{number}", b"x" * 3 * MIB, PERSISTENT)
     leave_headroom(node, 96, 16)
     for number in range(6):
-        node.amqp().publish(1, "", f"q{number}", BODY, PERSISTENT)
+        node.amqp().publish(1, "", f"q{number}", 2 * BODY, PERSISTENT)
     until(lambda: node.metrics()["menzil_backlogs_blocked"] == 12, "the blocks")
     assert settled_publish(publisher, 1, "", "small", BODY, PERSISTENT).name == "basic.ack"
 
