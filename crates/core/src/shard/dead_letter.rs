@@ -260,7 +260,9 @@ impl Shard {
             let is_copied = blocked.len() > 1;
             let holds_back = |target| match reason {
                 DeadLetterReason::MaxLength => self.holds_back_overflow(id, target),
-                _ => self.holds_back_forwarded(target),
+                DeadLetterReason::Expired
+                | DeadLetterReason::Rejected
+                | DeadLetterReason::DeliveryLimit => self.holds_back_forwarded(target),
             };
             blocked.retain(|target| {
                 *target != id

@@ -3,13 +3,14 @@
 //! A backlog is taken to share a message with the recipients that are drained in the same way and
 //! are at least about as large, because those keep it for as long.
 
+use std::collections::BTreeMap;
+
 use super::backlog::{ENTRY_BYTES, Measurement};
 
 /// The disk space of an entry, however many backlogs share its message.
 const SHARED_ENTRY_BYTES: u64 = 16;
 /// The parts of a message are summed in this fraction of a byte.
 const UNITS_PER_BYTE: u64 = 1024;
-const SIZE_CLASS_COUNT: usize = u64::BITS as usize + 1;
 
 /// The sums over the recent messages of one backlog, in [`UNITS_PER_BYTE`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,22 +53,16 @@ impl Sharing {
 /// The recipients of one message.
 pub(super) struct Recipients {
     message_bytes: u64,
-    /// For each [`kind`] and [`size_class`], the recipients of that class or a higher one.
-    counts: [[u32; SIZE_CLASS_COUNT]; 3],
+    counts: BTreeMap<Class, u64>,
 }
 
 impl Recipients {
     pub(super) fn new(message_bytes: u64, recipients: impl Iterator<Item = Measurement>) -> Self {
-        let mut counts = [[0; SIZE_CLASS_COUNT]; 3];
+        let mut counts = BTreeMap::new();
         for recipient in recipients {
-            counts[kind(&recipient)][size_class(&recipient, message_bytes)] += 1;
-        }
-        for classes in &mut counts {
-            let mut sum = 0;
-            for count in classes.iter_mut().rev() {
-                sum += *count;
-                *count = sum;
-            }
+            *counts
+                .entry(Class::of(&recipient, message_bytes))
+                .or_default() += 1;
         }
         Self {
             message_bytes,
@@ -77,22 +72,30 @@ impl Recipients {
 
     /// Returns how many recipients share the message with this one, including itself.
     pub(super) fn count_for(&self, recipient: &Measurement) -> u64 {
-        let count = self.counts[kind(recipient)][size_class(recipient, self.message_bytes)];
-        u64::from(count).max(1)
+        let own = Class::of(recipient, self.message_bytes);
+        let largest = Class {
+            size_bits: u64::BITS,
+            ..own
+        };
+        let counts = self.counts.range(own..=largest).map(|(_, count)| count);
+        counts.sum::<u64>().max(1)
     }
 }
 
-fn kind(recipient: &Measurement) -> usize {
-    if recipient.has_consumer {
-        0
-    } else if recipient.is_at_limit {
-        1
-    } else {
-        2
-    }
+/// How a recipient is drained, and about how large it is once it has the message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Class {
+    has_consumer: bool,
+    accumulates: bool,
+    size_bits: u32,
 }
 
-/// Returns the number of binary digits in a recipient's size, once it has the message.
-fn size_class(recipient: &Measurement, message_bytes: u64) -> usize {
-    (u64::BITS - (recipient.message_bytes + message_bytes).leading_zeros()) as usize
+impl Class {
+    fn of(recipient: &Measurement, message_bytes: u64) -> Self {
+        Self {
+            has_consumer: recipient.has_consumer,
+            accumulates: recipient.accumulates(),
+            size_bits: u64::BITS - (recipient.message_bytes + message_bytes).leading_zeros(),
+        }
+    }
 }

@@ -23,7 +23,7 @@ fn broadcast_until_blocked(world: &mut World, mut after_each: impl FnMut(&mut Wo
         after_each(world);
         review(world).blocked_count > 0
     };
-    (1..200).find(is_blocked).expect("a block")
+    (1..200).find(is_blocked).unwrap()
 }
 
 #[test]
