@@ -20,6 +20,7 @@ mod growth;
 mod invariants;
 mod notice;
 mod passage;
+mod pinned;
 mod pressure;
 mod progress;
 mod quota;
@@ -216,6 +217,17 @@ impl Monitoring {
     ) {
         if self.is_near_watermark {
             self.growth_bytes += self.blocks.observe_publish(&queues.by_id, targets, bytes);
+        }
+    }
+
+    /// Measures what the recipients of a transaction will keep on disk for each other.
+    pub(crate) fn count_transaction<'a>(
+        &mut self,
+        queues: &Queues,
+        messages: impl Iterator<Item = (u64, &'a [Entry])>,
+    ) {
+        if self.blocks.pressure.is_near_limit() {
+            self.blocks.observe_transaction(&queues.by_id, messages);
         }
     }
 

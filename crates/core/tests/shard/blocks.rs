@@ -490,3 +490,20 @@ fn a_stream_with_a_reader_may_grow_like_a_consumed_queue() {
     feed(&mut world, "s", 10);
     assert_eq!(blocked(&mut world), ["stream 's'"]);
 }
+
+#[test]
+fn a_consumer_that_acknowledges_in_batches_is_throttled_only_at_first() {
+    let mut world = world_with(&["q"], Pressure::default());
+    world.shard.set_near_watermark(true);
+    world.consume(key(1, 1), "q", "batches");
+    for round in 0..3 {
+        feed(&mut world, "q", 50);
+        assert_eq!(world.shard.take_growth_bytes() > 0, round == 0);
+        for tag in 1..=50 {
+            world.ack(key(1, 1), round * 50 + tag);
+        }
+        review(&mut world);
+    }
+    feed(&mut world, "q", 110);
+    assert!(world.shard.take_growth_bytes() > 0);
+}

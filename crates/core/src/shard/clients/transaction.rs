@@ -181,6 +181,14 @@ impl Shard {
         admissions: Vec<AdmissionResult>,
         pending: &PendingEntries,
     ) -> u64 {
+        let stored = transaction
+            .publishes
+            .iter()
+            .zip(&admissions)
+            .filter(|(_, admission)| admission.is_accepted() && admission.needs_journal_record())
+            .map(|(publish, admission)| (publish.message.total_bytes(), &admission.entries[..]));
+        self.monitoring.count_transaction(&self.queues, stored);
+
         let PublishFacts {
             mut durable,
             mut transient,

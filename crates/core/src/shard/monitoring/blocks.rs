@@ -14,6 +14,7 @@ use menzil_model::QueueId;
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
+use super::pinned::Pinned;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::sharing::Recipients;
@@ -68,6 +69,7 @@ pub(super) struct TrackedBacklog {
     /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
+    pub(super) pinned: Option<Box<Pinned>>,
 }
 
 /// What is needed to estimate a collection's part in the growth of the database file.
@@ -142,6 +144,7 @@ impl TrackedBacklog {
             was_blocked_jointly: false,
             forwarded_bytes: 0,
             collection: None,
+            pinned: None,
         }
     }
 
@@ -157,6 +160,9 @@ impl TrackedBacklog {
                 let waiting_bytes = measurement.message_bytes.min(share.received_bytes);
                 measurement.memory_bytes += waiting_bytes.min(WRITER_BYTES_MAX);
             }
+        }
+        if let Some(pinned) = &mut self.pinned {
+            measurement.disk_bytes += pinned.update(&measurement);
         }
         self.growth.update(&measurement);
     }

@@ -14,6 +14,8 @@ const ABANDONED_GROWTH_FACTOR: u64 = 8;
 const VARIATION_BYTES_MAX: u64 = 32 << 20;
 /// A backlog at its own limit is level after this many reviews, about a second, without a new peak.
 const LEVEL_REVIEWS: u8 = 10;
+/// The largest burst for which a backlog that has recovered from similar ones is not throttled.
+const BURST_BYTES_MAX: u64 = 16 << 20;
 /// A full backlog may vary by half of its size, but at least by this much.
 const VARIATION_BYTES_MIN: u64 = 4 << 10;
 
@@ -29,6 +31,9 @@ pub(super) struct Growth {
     /// The largest recent size at that limit, and the reviews since it was reached.
     peak_bytes: u64,
     reviews_since_peak: u8,
+    /// The largest growth so far, and what that was when the backlog last had none.
+    growth_bytes_max: u64,
+    recovered_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +98,8 @@ impl Growth {
             is_at_limit: measurement.is_at_limit,
             peak_bytes: 0,
             reviews_since_peak: 0,
+            growth_bytes_max: 0,
+            recovered_bytes: 0,
         }
     }
 
@@ -113,6 +120,10 @@ impl Growth {
         }
         self.is_at_limit = measurement.is_at_limit;
         self.room_percent = measurement.room_percent;
+        self.growth_bytes_max = self.growth_bytes_max.max(self.growth_bytes());
+        if measurement.has_consumer && self.growth_bytes() <= IGNORED_GROWTH_BYTES {
+            self.recovered_bytes = self.growth_bytes_max;
+        }
     }
 
     pub(super) fn count_review(&mut self) {
@@ -144,8 +155,21 @@ impl Growth {
 
     /// Whether the backlog's publishers are throttled.
     pub(super) fn is_growing(&self) -> bool {
-        !self.is_at_limit
-            && self.sizes.disk.growth() + self.sizes.memory.growth() > IGNORED_GROWTH_BYTES
+        let burst_bytes = if self.has_had_burst() {
+            (2 * self.recovered_bytes).min(BURST_BYTES_MAX)
+        } else {
+            IGNORED_GROWTH_BYTES
+        };
+        !self.is_at_limit && self.growth_bytes() > burst_bytes
+    }
+
+    /// Whether its consumers have caught up with a burst, as when they acknowledge in batches.
+    pub(super) fn has_had_burst(&self) -> bool {
+        self.recovered_bytes > IGNORED_GROWTH_BYTES
+    }
+
+    fn growth_bytes(&self) -> u64 {
+        self.sizes.disk.growth() + self.sizes.memory.growth()
     }
 
     pub(super) fn weight(&self, resource: Resource) -> Weight {

@@ -221,8 +221,10 @@ impl Shard {
             self.review_block(id, &measurement);
             return;
         }
-        let has_state =
-            !measurement.is_empty() || tracked.forwarded_bytes > 0 || tracked.collection.is_some();
+        let has_state = !measurement.is_empty()
+            || tracked.growth.has_had_burst()
+            || tracked.forwarded_bytes > 0
+            || tracked.collection.is_some();
         if has_state && blocks.pressure.is_near_limit() {
             blocks.end_block(id);
         } else {

@@ -1,5 +1,6 @@
 //! Backlogs that share their messages, or are blocked only together.
 
+use menzil_core::Request;
 use menzil_model::Table;
 
 use super::{KIB, LOW_DISK, blocked, feed, review, take, world_with};
@@ -93,4 +94,21 @@ fn a_backlog_that_was_blocked_with_others_resumes_when_they_are_drained() {
     assert_eq!(drain(0..0), 101);
     assert_eq!(drain(0..10), 91);
     assert_eq!(drain(10..99), 1, "the flood stays blocked");
+}
+
+#[test]
+fn a_small_backlog_is_blamed_for_the_transactions_that_it_keeps_on_disk() {
+    let mut world = world_with(&["audit", "consumed"], LOW_DISK);
+    world.consume(key(1, 1), "consumed", "worker");
+    world.request(key(1, 1), Request::TxSelect);
+    for tag in 1..=20 {
+        assert!(tag > 15 || blocked(&mut world).is_empty());
+        world.publish("", "audit", "small");
+        feed(&mut world, "consumed", 1);
+        world.request(key(1, 1), Request::TxCommit);
+        world.ack(key(1, 1), tag);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'audit'"]);
+    take(&mut world, "audit", 10);
+    assert!(blocked(&mut world).is_empty());
 }
