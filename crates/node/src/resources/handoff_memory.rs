@@ -3,12 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::driver::Node;
-
 /// The time that a new leader has to page out the messages, and an old one to free them.
 const RELEASE_TIME: Duration = Duration::from_secs(10);
-/// Smaller handoffs are never refused.
-const IGNORED_BYTES: u64 = 8 << 20;
 /// A handoff of small messages takes several times its encoded size.
 const OVERHEAD_FACTOR: u64 = 4;
 
@@ -17,10 +13,8 @@ const OVERHEAD_FACTOR: u64 = 4;
 pub(crate) struct HandoffMemory(Option<(u64, Instant)>);
 
 impl HandoffMemory {
-    /// Returns how much memory current and recent handoffs may use.
-    pub(crate) fn measure(&mut self, node: &Node) -> u64 {
-        let moves = &node.moves;
-        let bytes = moves.send_budget.reserved_bytes() + moves.receive_budget.reserved_bytes();
+    /// Returns how much memory current and recent handoffs may use. `bytes` is the size of the current ones.
+    pub(crate) fn measure(&mut self, bytes: u64) -> u64 {
         let (peak_bytes, seen_at) = self
             .0
             .filter(|(peak_bytes, seen_at)| *peak_bytes > bytes && seen_at.elapsed() < RELEASE_TIME)
@@ -28,12 +22,4 @@ impl HandoffMemory {
         self.0 = Some((peak_bytes, seen_at));
         peak_bytes * OVERHEAD_FACTOR
     }
-}
-
-/// Whether a handoff of about `bytes` leaves a tenth of the machine's memory free.
-pub(crate) fn fits(node: &Node, bytes: u64) -> bool {
-    let usage = node.alarms.usage();
-    bytes < IGNORED_BYTES
-        || usage.memory_total == 0
-        || usage.memory_used + bytes + bytes / 4 <= usage.memory_total / 10 * 9
 }

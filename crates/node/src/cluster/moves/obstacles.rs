@@ -141,6 +141,15 @@ pub(super) fn too_large_reason(node: &Node) -> String {
     )
 }
 
+/// Whether a handoff of about `bytes` is small, or leaves a tenth of the machine's memory free.
+pub(super) fn fits_in_memory(node: &Node, bytes: u64) -> bool {
+    const IGNORED_BYTES: u64 = 8 << 20;
+    let usage = node.alarms.usage();
+    bytes < IGNORED_BYTES
+        || usage.memory_total == 0
+        || usage.memory_used + bytes + bytes / 4 <= usage.memory_total / 10 * 9
+}
+
 pub(super) fn low_memory_reason(bytes: u64) -> String {
     format!(
         "{} lacks the memory to copy {} MiB of transient messages; consume some, or add memory",

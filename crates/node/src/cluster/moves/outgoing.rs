@@ -36,7 +36,6 @@ use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState, announce_departure};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
 use crate::monitoring::system_events::flush_presence;
-use crate::resources::handoff_memory;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
@@ -196,7 +195,7 @@ impl Move {
             0
         };
         let bytes = estimate(growth_bytes_max).await?;
-        if !self.is_forced() && !handoff_memory::fits(node, bytes) {
+        if !self.is_forced() && !obstacles::fits_in_memory(node, bytes) {
             return Err(obstacles::low_memory_reason(bytes));
         }
         Ok(Turn {

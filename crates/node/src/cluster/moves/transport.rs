@@ -38,7 +38,6 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::move_state::{Handoff, MovedClient, ShardState};
 use crate::feature_level;
-use crate::resources::handoff_memory;
 
 const SERVICE: &str = "handoff";
 const VERSION_WITHOUT_COPY: u64 = 1;
@@ -350,7 +349,7 @@ fn check_offer(node: &Node, bytes: u64) -> Result<(), Refusal> {
     if bytes > node.settings.cluster_move_bytes_max.0 {
         return Err(Refusal::Refused(obstacles::too_large_reason(node)));
     }
-    if !handoff_memory::fits(node, bytes) {
+    if !obstacles::fits_in_memory(node, bytes) {
         return Err(Refusal::Refused(obstacles::low_memory_reason(bytes)));
     }
     if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {

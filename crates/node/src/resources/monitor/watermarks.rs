@@ -116,7 +116,10 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
 fn exempt_bytes(watermarks: &mut Watermarks, node: &Node, watermark: u64) -> u64 {
     let mut bytes = link_memory::link_bytes(watermark);
     if watermark >= link_memory::WATERMARK_BYTES_MIN {
-        bytes += watermarks.handoffs.measure(node);
+        let moves = &node.moves;
+        let moving_bytes =
+            moves.send_budget.reserved_bytes() + moves.receive_budget.reserved_bytes();
+        bytes += watermarks.handoffs.measure(moving_bytes);
     }
     // A blocked backlog leaves only the last margin, which can be too small for those buffers.
     if watermark >= link_memory::WATERMARK_BYTES_MIN && watermarks.has_blocked_near_limit {
