@@ -13,6 +13,7 @@ pub mod alerts;
 mod arrivals;
 pub mod correction;
 mod fold;
+mod late_devices;
 mod limits;
 mod progress;
 mod query;

@@ -45,6 +45,8 @@ pub struct Flaws {
     pub skipped_readings: FlawCounter,
     /// Whether the series wait for disk space.
     pub are_series_paused: bool,
+    /// The topics or devices whose late readings the series do not count.
+    pub late_devices: Vec<String>,
     /// Since when alerts on readings have waited for a correction.
     pub alerts_wait_since: Option<Instant>,
     /// The size of the series, or `None` if the collection has none.

@@ -35,6 +35,9 @@ const SLICE_UPDATES_MAX: usize = 10_000;
 const SLICED_MESSAGES_MAX: u64 = 16_384;
 const SLICED_TIME_MAX: Duration = Duration::from_mins(1);
 
+/// How often paused series look for a device that causes the pause.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
+
 /// The value of [`SeriesWriter::cutoffs`] while no rollup expires.
 const KEEP_ALL: [i64; 3] = [0; 3];
 
@@ -49,6 +52,8 @@ pub(crate) struct SeriesWriter {
     budget: DiskBudget,
     /// Whether the backfill waits for disk space.
     is_paused: bool,
+    /// When paused series last looked for a device to exclude, and the id of the last document then.
+    last_search: Option<(Instant, u64)>,
     /// Since when the backfill counts the rest of a batch that was too much for one transaction.
     finishing_since: Option<Instant>,
     /// The documents that have been stored since then, including that batch.
@@ -236,13 +241,51 @@ impl SeriesWriter {
         if !self.is_backfilling(cursor) {
             self.budget.end_backfill();
         }
-        self.is_paused = self.is_backfilling(cursor) && !has_counted;
+        self.is_paused = self.is_backfilling(cursor)
+            && !has_counted
+            && !self.exclude_late_devices(target, cursor)?;
         if !self.can_backfill(cursor) {
             self.finishing_since = None;
             self.burst_documents = 0;
         }
-        target.with_flaws(|flaws| flaws.are_series_paused = self.is_paused);
+        target.with_flaws(|flaws| {
+            flaws.are_series_paused = self.is_paused;
+            let devices = self.state.iter().flat_map(State::late_devices);
+            flaws.late_devices = match self.settings {
+                Some(_) => devices.cloned().collect(),
+                None => Vec::new(),
+            };
+        });
         Ok(has_counted)
+    }
+
+    /// Stops counting the late readings of the devices whose rollups would pause the series of others.
+    /// Returns whether it found one.
+    fn exclude_late_devices(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
+        // The settings have rules once no member runs release 0.3.0, which has no exclusions.
+        let is_supported = self
+            .settings
+            .as_ref()
+            .is_some_and(|settings| settings.rules.is_some());
+        let is_due = self
+            .last_search
+            .is_none_or(|(time, id)| id != cursor.last_id && time.elapsed() >= SEARCH_INTERVAL);
+        if !is_supported || !is_due {
+            return Ok(false);
+        }
+        self.last_search = Some((Instant::now(), cursor.last_id));
+        let Some(state) = target.series()?.exclude_late_devices()? else {
+            return Ok(false);
+        };
+        target.warn(
+            "the late readings of a device would fill the disk with rollups, so they are no longer \
+             counted; `menzil doctor` names the device",
+        );
+        self.state = Some(state);
+        self.last_search = None;
+        self.budget.end_backfill();
+        target.start_replication();
+        Ok(true)
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.

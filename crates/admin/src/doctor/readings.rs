@@ -16,6 +16,9 @@ use super::finding::{Finding, Kind};
 use super::report::Report;
 use super::words::{format_count, format_duration, format_number, quoted};
 
+/// The most devices that a finding names.
+const NAMED_MAX: usize = 5;
+
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     for (name, flaws) in ingest.flaws(host.shard) {
         let withheld = ingest.withheld_series(host.shard, &name);
@@ -24,7 +27,10 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
             payload_finding(name, &flaws),
             skip_finding(name, &flaws),
             clock_finding(name, &flaws),
-            series_limit_finding(name, &flaws),
+            combine(
+                late_devices_finding(name, &flaws),
+                series_limit_finding(name, &flaws),
+            ),
             match withheld {
                 Some(withheld) if withheld.is_needed || !flaws.are_series_paused => {
                     Some(withheld_finding(name, &withheld))
@@ -118,7 +124,6 @@ fn skip_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
 }
 
 fn clock_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
-    const NAMED_MAX: usize = 5;
     let offsets = flaws.clocks.offsets();
     if offsets.is_empty() {
         return None;
@@ -177,6 +182,39 @@ fn withheld_finding(name: &str, withheld: &WithheldSeries) -> Finding {
          correction is waiting, you can also lower the retention of the rollups."
     );
     Finding::new(Kind::SeriesPaused, name, text, fix).serious_if(withheld.is_needed)
+}
+
+/// Joins two findings of the same kind and object.
+fn combine(first: Option<Finding>, second: Option<Finding>) -> Option<Finding> {
+    first
+        .into_iter()
+        .chain(second)
+        .reduce(|first, second| Finding {
+            text: format!("{} {}", first.text, second.text),
+            fix: format!("{} {}", first.fix, second.fix),
+            ..first
+        })
+}
+
+fn late_devices_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
+    let devices = &flaws.late_devices;
+    if devices.is_empty() {
+        return None;
+    }
+    let named: Vec<_> = devices.iter().take(NAMED_MAX).map(quoted).collect();
+    let text = format!(
+        "The series of collection {} no longer count readings that are more than a day late from {}: \
+         {}. Their rollups were filling the disk, and would have paused the series of all devices. \
+         Their documents are stored until the retention deletes them.",
+        quoted(name),
+        format_count(devices.len() as u64, "device"),
+        named.join(", ")
+    );
+    let fix = "If these times are wrong, correct the clocks or set the rule's `max_lateness_seconds`, \
+               and remove the readings with `menzil documents delete-readings` and `delete-series`. \
+               Otherwise, add disk space. Then run `menzil documents rebuild-series`, which counts all \
+               remaining documents and ends this limit.";
+    Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
 }
 
 fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::alerts::{Evaluator, Source};
 use super::arrivals::Arrival;
+use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
 use super::tables::{Entry, RollupRow, Tables};
-use super::{readings, repeats};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -77,7 +77,7 @@ struct TopicFields {
 struct PendingSeries {
     topic: String,
     field: String,
-    /// The summaries of the series' quarter hours. There are none if it has only repeats.
+    /// The summaries of the series' quarter hours. There are none if all its readings are left out.
     summaries: Vec<Summary>,
     /// The last document that contributed a reading.
     arrival: Arrival,
@@ -185,16 +185,18 @@ impl Aggregator {
     /// Adds the readings of one document. They are first collected in `values`, because their time
     /// is known only after the whole document has been visited.
     pub(super) fn add(&mut self, row: &Row) {
-        let is_repeat = repeats::is_marked(row, &self.state);
-        if is_repeat && self.state.alerts().is_none() {
+        let is_left_out = readings::is_left_out(row, &self.state);
+        if is_left_out && self.state.alerts().is_none() {
             return;
         }
         let time = self.collect_values(row);
-        if !is_repeat && !self.values.is_empty() && self.first_time.is_none_or(|first| time < first)
+        if !is_left_out
+            && !self.values.is_empty()
+            && self.first_time.is_none_or(|first| time < first)
         {
             self.first_time = Some(time);
         }
-        self.summarize_values(row, time, is_repeat);
+        self.summarize_values(row, time, is_left_out);
     }
 
     /// Fills `values` from a document and adds the missing series. Returns the readings' time.
@@ -208,27 +210,26 @@ impl Aggregator {
         };
         let previous_series_count = series.len();
         let mut skipped = 0;
-        let time =
-            readings::visit_with_repeats(row, &self.state, &mut self.path, &mut |field, value| {
-                let exceeds_limit = values.len() == FIELDS_MAX
-                    || field.len() > FIELD_BYTES_MAX
-                    || topic.len() > TOPIC_BYTES_MAX;
-                if exceeds_limit {
-                    skipped += 1;
-                } else if let Some(position) = fields.find(field, values.len(), series) {
-                    values.push((position, value));
-                } else {
-                    fields.push(field, series.len());
-                    values.push((series.len(), value));
-                    series.push(PendingSeries {
-                        topic: topic.to_owned(),
-                        field: field.to_owned(),
-                        summaries: Vec::with_capacity(1),
-                        arrival: Arrival::default(),
-                        gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
-                    });
-                }
-            });
+        let time = readings::visit_all(row, &self.state, &mut self.path, &mut |field, value| {
+            let exceeds_limit = values.len() == FIELDS_MAX
+                || field.len() > FIELD_BYTES_MAX
+                || topic.len() > TOPIC_BYTES_MAX;
+            if exceeds_limit {
+                skipped += 1;
+            } else if let Some(position) = fields.find(field, values.len(), series) {
+                values.push((position, value));
+            } else {
+                fields.push(field, series.len());
+                values.push((series.len(), value));
+                series.push(PendingSeries {
+                    topic: topic.to_owned(),
+                    field: field.to_owned(),
+                    summaries: Vec::with_capacity(1),
+                    arrival: Arrival::default(),
+                    gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
+                });
+            }
+        });
 
         self.buffered += series.len() - previous_series_count;
         self.skipped.add(topic, skipped);
@@ -236,7 +237,7 @@ impl Aggregator {
     }
 
     /// Moves the readings in `values` into the summaries of their series.
-    fn summarize_values(&mut self, row: &Row, time: i64, is_repeat: bool) {
+    fn summarize_values(&mut self, row: &Row, time: i64, is_left_out: bool) {
         let arrival = Arrival::from_row(row);
         for (position, value) in self.values.drain(..) {
             // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
@@ -252,7 +253,7 @@ impl Aggregator {
                     id: arrival.id,
                 });
                 self.alerts.add(position, row, &pending.field, summary.last);
-                let is_new = !is_repeat
+                let is_new = !is_left_out
                     && merge_or_insert(
                         &mut pending.summaries,
                         &summary,
@@ -362,7 +363,7 @@ impl Aggregator {
     }
 }
 
-/// Stores the arrivals of the series that have only repeats. Takes the numbers of the other series,
+/// Stores the arrivals of the series whose readings are all left out. Takes the numbers of the other series,
 /// and returns those of all.
 fn add_repeated_series(
     tables: &mut Tables<'_>,

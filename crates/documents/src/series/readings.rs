@@ -10,8 +10,8 @@ use base64ct::{Base64, Encoding};
 use serde_json::value::RawValue;
 
 use super::reading_rule::ReadingRule;
-use super::repeats;
 use super::state::State;
+use super::{late_devices, repeats};
 use crate::document::leaves::{self, Leaf, PRINTED_NUMBER_BYTES_MAX, SHORT_ARRAY_MAX};
 use crate::document::{Row, senml};
 use crate::time;
@@ -98,14 +98,19 @@ pub(super) fn visit(
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let reader = DocumentReader::from_state(row, state);
-    if repeats::is_marked(row, state) {
+    if is_left_out(row, state) {
         return reader.scan(path_buffer, &mut |_, _| {}, None);
     }
     reader.scan(path_buffer, each, None)
 }
 
-/// Like [`visit`], but includes the readings of a repeat, which alerts need.
-pub(super) fn visit_with_repeats(
+/// Whether a document is a repeat or an excluded late one, whose readings series do not count.
+pub(super) fn is_left_out(row: &Row, state: &State) -> bool {
+    repeats::is_marked(row, state) || late_devices::is_excluded(row, state)
+}
+
+/// Like [`visit`], but includes the readings that are left out, which alerts need.
+pub(super) fn visit_all(
     row: &Row,
     state: &State,
     path_buffer: &mut String,

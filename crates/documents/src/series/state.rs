@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::alerts::AlertState;
+use super::late_devices::Exclusions;
 use super::limits::EarlierLimits;
 use super::reading_rule::{ReadingRule, RuleHistory};
 
@@ -59,6 +60,9 @@ pub(super) struct Details {
     /// Whether documents may have been marked as repeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) skips_repeats: bool,
+    /// The devices whose late readings are not counted.
+    #[serde(default, skip_serializing_if = "Exclusions::is_empty")]
+    pub(super) exclusions: Exclusions,
     /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
     /// The earliest and the latest time of a reading.
@@ -124,6 +128,7 @@ impl State {
     pub(super) fn reinterpret(&mut self, settings: &Settings, last_id: u64) {
         self.details.time_fields = vec![(0, settings.time_fields.clone())];
         self.details.skips_repeats = settings.drops_repeats;
+        self.details.exclusions.clear();
         if let Some(rules) = &settings.rules {
             self.details.rules.replace(rules, last_id);
         }
@@ -143,6 +148,9 @@ impl State {
         self.details.series_max = source.details.series_max;
         self.details.shares_after = source.details.shares_after;
         self.details.skips_repeats = source.details.skips_repeats;
+        self.details
+            .exclusions
+            .clone_from(&source.details.exclusions);
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
         self.details

@@ -6,6 +6,7 @@ import json
 import pathlib
 import shutil
 import subprocess
+import time
 
 import install
 from cluster import Cluster
@@ -222,3 +223,35 @@ def test_a_restore_finds_the_same_repeats(node, tmp_path):
     restore(own, tmp_path / "backup", "restored")
     assert (documents(own.api()), own.api().get(f"{AT}/latest", field="temp")) == original
     assert counts(own, "1d") == [("site/a/x", 2)]
+
+
+def test_late_readings_of_one_device_do_not_pause_the_others(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    settings = ["disk_free_limit=200 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
+    with contextlib.closing(Node(small_disk / "data", settings)) as own:
+        own.start()
+        set_rule(own)
+        until(lambda: "low_limit" in findings(own))
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(2000)), topic="site/a/broken"))
+        until(lambda: "series_paused" in findings(own), limit=120)
+
+        def count(**options):
+            answer = own.api().request("GET", AT, step="1y", **options)
+            return answer.status == 200 and sum(one["count"] for one in answer.json)
+
+        now = int(time.time() * 1000)
+        send(own, one_each({"ts": now, "temp": 4}, topic="site/a/good"))
+        send(own, one_each({"ts": now, "temp": 5}, topic="site/a/broken"))
+        until(lambda: count(field="temp") == 2, limit=120)
+        counted = count(field="f1")
+        assert 0 < counted < 2000 and listed(own)["count"] == 2002
+        own.crash()
+        until(lambda: "'site/a/broken'" in findings(own).get("series_limit", ""), limit=60)
+        send(own, one_each({"ts": START - 2000 * DAY} | fields, topic="site/a/broken"))
+        assert count(field="f1") == counted
+
+        own.api().put("watermarks", {"disk_free_limit": 1 << 20})
+        until(lambda: "low_limit" not in findings(own))
+        correct(own.api(), REBUILD)
+        until(lambda: count(field="f1") == 2001 and "series_limit" not in findings(own), limit=120)

@@ -91,7 +91,7 @@ impl Series<'_> {
 
 fn ends_silence(row: &Row, run: &Run, state: &State) -> bool {
     let mut has_reading = false;
-    readings::visit_with_repeats(row, state, &mut String::new(), &mut |field, _| {
+    readings::visit_all(row, state, &mut String::new(), &mut |field, _| {
         has_reading |= run.field.as_ref().is_none_or(|own| own == field);
     });
     has_reading && row.id.cast_signed() > run.span.first.id

@@ -140,7 +140,7 @@ fn evaluate(tables: &mut Tables<'_>, before: &State, rows: &[Row]) -> Result<Sta
 fn named_values<'a>(row: &Row, state: &'a State) -> (Vec<(&'a str, f64)>, i64) {
     let definitions = state.alerts().map_or(&[][..], |alerts| &alerts.definitions);
     let mut values: Vec<(&str, f64)> = Vec::new();
-    let time = readings::visit_with_repeats(row, state, &mut String::new(), &mut |field, value| {
+    let time = readings::visit_all(row, state, &mut String::new(), &mut |field, value| {
         let name = definitions
             .iter()
             .filter_map(|(_, own)| own.field.as_deref())
