@@ -88,8 +88,11 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
             format_count(count, "backlog")
         ),
     };
-    // Only the recent part of a collection is measured.
-    let preposition = if blocked.cause.kind == BacklogKind::Collection {
+    // Only the recent part of these is measured.
+    let preposition = if matches!(
+        blocked.cause.kind,
+        BacklogKind::Collection | BacklogKind::OfflineSessions
+    ) {
         "by"
     } else {
         "to"
@@ -110,10 +113,14 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
         }
         BacklogKind::Session => ObjectType::MqttSession,
         BacklogKind::Exchange => ObjectType::Exchange,
-        BacklogKind::Collection | BacklogKind::Retained => ObjectType::Node,
+        BacklogKind::Collection | BacklogKind::Retained | BacklogKind::OfflineSessions => {
+            ObjectType::Node
+        }
     };
     let object = if blocked.backlog.kind == BacklogKind::Retained {
         "retained messages".to_owned()
+    } else if blocked.backlog.kind == BacklogKind::OfflineSessions {
+        "offline MQTT sessions".to_owned()
     } else {
         text_of(blocked.backlog.name.as_bytes())
     };
@@ -138,6 +145,10 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
         BacklogKind::Session => {
             "Let its client connect. If that is a bridge, check that the remote broker accepts its \
              messages. Deleting the session deletes its messages."
+        }
+        BacklogKind::OfflineSessions => {
+            "`menzil ctl list_mqtt_sessions` shows their messages. Let their clients connect, or \
+             delete unused sessions, which deletes their messages."
         }
         BacklogKind::Exchange => {
             "Cancel its delayed messages or lower its retention; either deletes messages."

@@ -19,6 +19,7 @@ mod frequent;
 mod growth;
 mod invariants;
 mod notice;
+mod offline;
 mod passage;
 mod pinned;
 mod pressure;

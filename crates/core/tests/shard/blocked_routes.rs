@@ -25,7 +25,12 @@ fn flood(world: &mut World, publish: impl Fn(&mut World, &str) -> Vec<Seen>) {
     assert!(world.shard.has_blocks());
 }
 
-fn is_blocked(world: &mut World, exchange: &str, routing_key: &str, headers: &Table) -> bool {
+pub(crate) fn is_blocked(
+    world: &mut World,
+    exchange: &str,
+    routing_key: &str,
+    headers: &Table,
+) -> bool {
     let properties = Properties {
         delivery_mode: Some(2),
         headers: Some(headers.as_bytes()),

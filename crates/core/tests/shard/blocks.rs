@@ -3,6 +3,7 @@
 mod dead_letters;
 mod exemptions;
 mod expiry;
+mod offline;
 mod sharing;
 
 use menzil_core::{

@@ -171,9 +171,13 @@ impl Clients {
 
     /// Connects a client. Its client identifier is `c` followed by `client % 100`.
     pub(crate) fn connect(&mut self, client: u64, connect: Connect) -> Vec<String> {
+        self.connect_as(client, &format!("c{}", client % 100), connect)
+    }
+
+    pub(crate) fn connect_as(&mut self, client: u64, id: &str, connect: Connect) -> Vec<String> {
         let open = SessionOpen {
             repeats_refused: false,
-            client_id: Bytes::from(format!("c{}", client % 100)),
+            client_id: Bytes::copy_from_slice(id.as_bytes()),
             user: name("guest"),
             clean_start: connect.clean,
             expiry: connect.expiry,

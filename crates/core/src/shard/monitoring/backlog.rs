@@ -8,7 +8,7 @@ use crate::shard::session::Sessions;
 /// The bytes counted for an entry in addition to its message.
 pub(super) const ENTRY_BYTES: u64 = 128;
 /// The approximate memory of an entry in a dormant session.
-const DORMANT_ENTRY_BYTES: u64 = 16;
+pub(super) const DORMANT_ENTRY_BYTES: u64 = 16;
 /// A deduplication window of the default size is not counted, because it fills in any healthy queue.
 const IGNORED_KEYS: u64 = 100_000;
 /// The approximate size of a deduplication key in memory, and in two checkpoints.
@@ -19,6 +19,8 @@ pub(super) enum BacklogId {
     /// All retained MQTT messages.
     #[default]
     Retained,
+    /// The group of offline MQTT sessions that are not tracked separately.
+    OfflineSessions,
     Queue(QueueId),
 }
 
@@ -31,6 +33,8 @@ pub enum BacklogKind {
     Stream,
     /// An MQTT session.
     Session,
+    /// Many small offline MQTT sessions, which have no name together.
+    OfflineSessions,
     /// An MQTT shared subscription.
     SharedSubscription,
     /// An exchange that delays or retains messages.
@@ -56,8 +60,10 @@ impl BacklogName {
             kind,
             name: Name::truncated_from(name),
         };
-        let BacklogId::Queue(id) = id else {
-            return Some(named(BacklogKind::Retained, b""));
+        let id = match id {
+            BacklogId::Retained => return Some(named(BacklogKind::Retained, b"")),
+            BacklogId::OfflineSessions => return Some(named(BacklogKind::OfflineSessions, b"")),
+            BacklogId::Queue(id) => id,
         };
         if let Some(session) = queues.dormant(id) {
             return Some(named(BacklogKind::Session, session.client_id()));
@@ -85,6 +91,7 @@ impl BacklogName {
             BacklogKind::SharedSubscription => "shared subscription",
             BacklogKind::Exchange => "exchange",
             BacklogKind::Collection => "collection",
+            BacklogKind::OfflineSessions => return "a group of offline MQTT sessions".to_owned(),
             BacklogKind::Retained => return "the store of retained MQTT messages".to_owned(),
         };
         format!("{noun} {}", quote(&self.name))
@@ -119,6 +126,7 @@ pub(super) struct Measurement {
     pub(super) removed_count: u64,
     /// Whether a consumer removes messages. The readers of a stream do not.
     pub(super) has_consumer: bool,
+    pub(super) is_offline_session: bool,
     /// Whether the backlog is a stream that is being read.
     pub(super) has_reader: bool,
     /// Identifies the oldest unsettled entry, if consumers hold unacknowledged deliveries.
@@ -155,6 +163,7 @@ impl Measurement {
             memory_bytes: backlog.count * DORMANT_ENTRY_BYTES,
             removed_count: 0,
             has_consumer: session.is_connected(),
+            is_offline_session: !session.is_connected(),
             has_reader: false,
             oldest_delivery: None,
             room_percent: None,
@@ -179,8 +188,9 @@ impl Measurement {
         let message_bytes = message_bytes(queue);
         let stream = queue.role.stream();
         let has_consumer = stream.is_none() && queue.has_consumer_or_mqtt_client();
+        let is_offline_session = queue.role.session().is_some() && !has_consumer;
         // An offline session must not seem to shrink when it stops being dormant.
-        let memory_bytes_min = if queue.role.session().is_some() && !has_consumer {
+        let memory_bytes_min = if is_offline_session {
             index.len() * DORMANT_ENTRY_BYTES
         } else {
             0
@@ -194,6 +204,7 @@ impl Measurement {
             removed_count: stream
                 .map_or_else(|| queue.counters.left(), |stream| stream.first_offset),
             has_consumer,
+            is_offline_session,
             has_reader: stream.is_some() && queue.has_consumer_or_mqtt_client(),
             oldest_delivery: oldest_delivery(queue, has_consumer),
             room_percent: if key_bytes == 0 {

@@ -14,6 +14,7 @@ use menzil_model::QueueId;
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
+use super::offline::{OfflineSessions, TRACKED_SESSIONS_MAX};
 use super::pinned::Pinned;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
@@ -41,8 +42,8 @@ pub(super) struct Blocks {
     pub(super) pressure: Pressure,
     /// What the last review knew of the node's blocked backlogs.
     pub(super) known: Weights,
-    /// At most one item for each queue, and one for the retained messages.
     pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
+    pub(super) offline: OfflineSessions,
     pub(super) blocked_count: usize,
     pub(super) quota: Option<(Quota, BlockReason)>,
     /// The size of the local database file that stores the shard's collections.
@@ -253,6 +254,21 @@ impl Blocks {
         self.tracked.get_mut(&id)?.block.as_deref_mut()
     }
 
+    /// Returns the backlog whose block applies to a queue. The lighter members of the group of offline
+    /// sessions are spared until its excess has reached the limit.
+    pub(super) fn backlog_of(&self, id: QueueId) -> BacklogId {
+        let group = BacklogId::OfflineSessions;
+        let is_blocked_member = self.own_excess(group).is_some_and(|excess| {
+            self.offline.is_heavy(id)
+                || (excess.exemption() == Exemption::Nobody && self.offline.contains(id))
+        });
+        if is_blocked_member {
+            group
+        } else {
+            BacklogId::Queue(id)
+        }
+    }
+
     /// Returns the excess of a blocked backlog, which includes that of its cause.
     pub(super) fn excess(&self, id: BacklogId) -> Option<Excess> {
         let mut excess = self.own_excess(id)?;
@@ -304,10 +320,9 @@ impl Blocks {
         let mut excess_bytes = 0;
         for id in targets {
             let measurement = Measurement::of(queues, id);
-            let id = BacklogId::Queue(id);
             if let Some((quota, _)) = &mut self.quota {
                 quota.observe(
-                    id,
+                    BacklogId::Queue(id),
                     &measurement,
                     if measurement.accumulates() { bytes } else { 0 },
                 );
@@ -315,8 +330,9 @@ impl Blocks {
             let sharing_count = recipients
                 .as_ref()
                 .map_or(1, |all| all.count_for(&measurement));
-            growing_count += u64::from(self.track(queues, id, measurement, bytes, sharing_count));
-            excess_bytes = excess_bytes.max(self.excess_bytes(id));
+            let is_growing = self.track_queue(queues, id, measurement, bytes, sharing_count);
+            growing_count += u64::from(is_growing);
+            excess_bytes = excess_bytes.max(self.excess_bytes(self.backlog_of(id)));
         }
         if growing_count > 0 || is_over_quota {
             charged_bytes(bytes + growing_count * ENTRY_BYTES, excess_bytes)
@@ -367,8 +383,8 @@ impl Blocks {
         bytes: u64,
     ) {
         let measurement = Measurement::of(queues, target);
-        let target = BacklogId::Queue(target);
-        self.track(queues, target, measurement, bytes, 1);
+        self.track_queue(queues, target, measurement, bytes, 1);
+        let target = self.backlog_of(target);
         let Some(block) = self.block_of(target) else {
             return;
         };
@@ -430,6 +446,34 @@ impl Blocks {
         }
     }
 
+    /// Whether a queue belongs to the group of offline sessions, as long as it is small.
+    pub(super) fn is_grouped(&self, id: QueueId, measurement: &Measurement) -> bool {
+        measurement.is_offline_session
+            && (self.tracked.len() >= TRACKED_SESSIONS_MAX || self.offline.contains(id))
+            && !self.tracked.contains_key(&BacklogId::Queue(id))
+    }
+
+    /// Like [`Self::track`], for a queue that may be a member of the group of offline sessions.
+    fn track_queue(
+        &mut self,
+        queues: &QueueTable,
+        id: QueueId,
+        measurement: Measurement,
+        bytes: u64,
+        sharing_count: u64,
+    ) -> bool {
+        if self.pressure.is_near_limit() && self.is_grouped(id, &measurement) {
+            let group = self.offline.measure();
+            if self.offline.try_add(id, &measurement, bytes, sharing_count) {
+                self.track(queues, BacklogId::OfflineSessions, group, bytes, 1);
+                return self.backlog_of(id) == BacklogId::OfflineSessions;
+            }
+        }
+        self.offline.release(id);
+        let id = BacklogId::Queue(id);
+        self.track(queues, id, measurement, bytes, sharing_count)
+    }
+
     /// Updates a backlog that is about to receive `bytes`. Returns whether it is growing or blocked.
     fn track(
         &mut self,
@@ -481,6 +525,9 @@ impl Blocks {
     pub(super) fn forget(&mut self, id: BacklogId) {
         self.end_block(id);
         self.tracked.remove(&id);
+        if id == BacklogId::OfflineSessions {
+            self.offline = OfflineSessions::default();
+        }
     }
 }
 

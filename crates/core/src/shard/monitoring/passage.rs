@@ -70,7 +70,7 @@ impl Shard {
     /// Returns the block that a message of `bytes` meets in a queue of any role.
     pub(crate) fn block_of_queue(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let block = self
-            .block_of_backlog(BacklogId::Queue(id))
+            .block_of_backlog(self.monitoring.blocks.backlog_of(id))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
         PublishBlock::stricter(self.block_of_bridge(id), block)

@@ -35,6 +35,8 @@ pub struct BlockedBacklog {
 /// The progress and the result of one review of a shard's tracked backlogs.
 #[derive(Debug, Default)]
 pub struct BacklogReview {
+    /// The next member of the group of offline sessions. They come before the tracked backlogs.
+    next_member: u64,
     next: BacklogId,
     /// The number of blocked backlogs.
     pub blocked_count: u64,
@@ -161,7 +163,16 @@ impl Shard {
         known: &Weights,
         measured: &mut Weights,
     ) -> bool {
-        self.monitoring.blocks.known = known.only_blocked();
+        let blocks = &mut self.monitoring.blocks;
+        blocks.known = known.only_blocked();
+        if review.next == BacklogId::default()
+            && let Some(next) = blocks
+                .offline
+                .review(&self.queues.by_id, QueueId(review.next_member))
+        {
+            review.next_member = next.0;
+            return true;
+        }
         let mut remaining = self
             .monitoring
             .blocks
@@ -192,6 +203,7 @@ impl Shard {
     fn update_tracked_backlog(&mut self, id: BacklogId) {
         let measurement = match id {
             BacklogId::Retained => Measurement::of_retained(&self.sessions),
+            BacklogId::OfflineSessions => self.monitoring.blocks.offline.measure(),
             BacklogId::Queue(queue) => {
                 self.find_expired_keys(queue);
                 Measurement::of(&self.queues.by_id, queue)

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::backlog::{ENTRY_BYTES, Measurement};
 
 /// The disk space of an entry, however many backlogs share its message.
-const SHARED_ENTRY_BYTES: u64 = 16;
+pub(super) const SHARED_ENTRY_BYTES: u64 = 16;
 /// The parts of a message are summed in this fraction of a byte.
 const UNITS_PER_BYTE: u64 = 1024;
 

@@ -54,16 +54,21 @@ impl Shard {
         ))
     }
 
-    /// Blocks a backlog for its disk space. The block ends like any other.
+    /// Blocks a backlog for its disk space. The block ends like any other. Offline sessions that are too
+    /// many to be tracked must grow first.
     #[doc(hidden)]
     pub fn block_backlog(&mut self, queue: QueueId) {
         let queues = &self.queues.by_id;
         let id = BacklogId::Queue(queue);
         let blocks = &mut self.monitoring.blocks;
+        let measurement = Measurement::of(queues, queue);
+        if blocks.is_grouped(queue, &measurement) {
+            return;
+        }
         let tracked = blocks
             .tracked
             .entry(id)
-            .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, queue)));
+            .or_insert_with(|| TrackedBacklog::new(&measurement));
         if tracked.block_for(queues, id, Resource::Disk, true) {
             blocks.blocked_count += 1;
         }

@@ -17,6 +17,8 @@ use crate::driver::shard_driver::{InstanceId, ShardDriver};
 const SLICES_PER_CHECK: usize = 40;
 /// The least time between two searches of all queues for large backlogs.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of a backlog of small messages can be up to this multiple of their disk space.
+const SHARING_FACTOR: u64 = 4;
 /// The end of blocking is logged after this time, because a backlog with a slow consumer is blocked
 /// again and again.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -63,16 +65,20 @@ fn block_larger(
     are_drained: bool,
 ) {
     let mut surveys = Vec::new();
-    let mut total_bytes = 0;
-    let mut count = 0;
+    let mut sizes = Vec::new();
     for shard in shards {
         if let Stage::Blocking { headroom_bytes } = apply_pressure(node, &shard).disk {
             let backlogs: Vec<_> = shard.large_backlogs(are_drained).collect();
-            total_bytes += backlogs.iter().map(|(_, bytes)| bytes).sum::<u64>();
-            count += backlogs.len() as u64;
+            sizes.extend(backlogs.iter().map(|(_, bytes)| *bytes));
             surveys.push((shard, headroom_bytes, backlogs));
         }
     }
+    if sizes.is_empty() {
+        return;
+    }
+    merge_shared(&mut sizes, stored_bytes(node));
+    let total_bytes: u64 = sizes.iter().sum();
+    let count = sizes.len() as u64;
     if are_drained && count < Weights::MANY_BACKLOGS {
         return;
     }
@@ -83,6 +89,21 @@ fn block_larger(
             }
         }
     }
+}
+
+/// Backlogs whose sizes add up to much more than is stored share their messages. Those of about the
+/// same size then count as one.
+fn merge_shared(sizes: &mut Vec<u64>, stored_bytes: u64) {
+    if sizes.iter().sum::<u64>() / SHARING_FACTOR > stored_bytes {
+        sizes.sort_unstable_by(|a, b| b.cmp(a));
+        sizes.dedup_by_key(|bytes| bytes.leading_zeros());
+    }
+}
+
+/// Returns the disk space of all messages on this node.
+fn stored_bytes(node: &Node) -> u64 {
+    let files = node.journal.segments();
+    files.iter().map(|file| file.used_bytes).sum::<u64>() + node.pager.usage().used_bytes
 }
 
 /// Returns the size of the incomplete messages that are not held. They may soon be on the disk.
@@ -218,4 +239,19 @@ fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<Bl
         }
     }
     Some(period)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_recipients_of_a_broadcast_count_as_one() {
+        let mut sizes = vec![2 << 20; 1000];
+        sizes.push(300 << 20);
+        merge_shared(&mut sizes, 2300 << 20);
+        assert_eq!(sizes.len(), 1001);
+        merge_shared(&mut sizes, 302 << 20);
+        assert_eq!(sizes, [300 << 20, 2 << 20]);
+    }
 }
