@@ -8,6 +8,7 @@
 pub mod amqp_url;
 #[cfg(feature = "time")]
 pub mod duration;
+pub mod erlang;
 #[cfg(feature = "proxy")]
 pub mod proxy;
 pub mod size;

@@ -1,5 +1,5 @@
-//! The input is a configuration file of RabbitMQ or mosquitto. A listener's host name is resolved,
-//! so `scripts/fuzz` runs this without a network.
+//! The input is a configuration file of RabbitMQ, with keys or Erlang terms, or of mosquitto. A
+//! listener's host name is resolved, so `scripts/fuzz` runs this without a network.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -159,8 +159,14 @@ pub(in crate::config) fn translate(
     let variables = variables::with_env_file(path, environment)?;
     let environment = Environment(&variables);
     let mut out = Translation::default();
-    erlang::check_files(path, text, environment, &mut out)?;
-    let mut entries = syntax::read_all(path, text, environment)?;
+    let no_keys = Text::decode(b"");
+    let keys = if erlang::is_classic(text) {
+        &no_keys
+    } else {
+        text
+    };
+    let mut entries = syntax::read_all(path, keys, environment)?;
+    erlang::read_files(path, text, environment, &mut entries, &mut out)?;
     variables::read(environment, &mut entries, &mut out)?;
     // These values reproduce the defaults of RabbitMQ's MQTT plugin.
     out.set_derived("mqtt_translation", "plain");
@@ -207,6 +213,7 @@ fn translate_entries(
         out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
     }
 
+    count_listed_peers(&entries, &mut out);
     translate_watermarks(&mut entries, &mut out)?;
     logging::translate(&mut entries, &mut out)?;
     management::translate(&mut entries, &mut out)?;
@@ -246,6 +253,16 @@ fn set_direct(
         Conversion::Minutes => entry.parse_number()?.saturating_mul(60),
     };
     out.set_number(setting, number, entry)
+}
+
+/// A list of peers forms no cluster, but it tells the doctor that the node should not serve alone.
+fn count_listed_peers(entries: &Entries, out: &mut Translation) {
+    let peers = entries
+        .clone()
+        .take_with_prefix("cluster_formation.classic_config.nodes");
+    if let Ok(count @ 2..=1000) = i64::try_from(peers.len()) {
+        out.table.entry("cluster_size_hint").or_insert(count.into());
+    }
 }
 
 fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {

@@ -1,5 +1,7 @@
 //! Tests of the translation of RabbitMQ's and mosquitto's configuration.
 
+mod erlang;
+
 use std::path::PathBuf;
 
 use toml::Table;
@@ -89,9 +91,9 @@ fn the_format_is_recognised_by_content() {
         "",
         "amqp = 'off'\nmqtt_anonymous = 'loopback'",
     );
-    assert_refused(
+    assert_gives(
         "% classic\n[{rabbit, [{heartbeat, 1}]}].",
-        "settings: this is RabbitMQ's classic",
+        "heartbeat_seconds = 1",
     );
 }
 
@@ -307,7 +309,7 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
     let advanced = ("advanced.config", "[{rabbit, [\n{auth_backends, [x]}]}].");
     let error = load(&[("rabbitmq.conf", ""), advanced], "").unwrap_err();
     assert!(
-        error.starts_with("advanced.config:2: auth_backends: this restricts"),
+        error.starts_with("advanced.config:2: auth_backends.1: this restricts"),
         "{error}"
     );
     assert_refused(

@@ -1,64 +1,226 @@
-//! Checks configuration in Erlang's syntax: `advanced.config`, `rabbitmq.config` and runtime
-//! arguments.
+//! Reads configuration in Erlang's syntax: `advanced.config`, `rabbitmq.config` and runtime
+//! arguments. Each option becomes the entries that it would have in `rabbitmq.conf`, and replaces them.
 //!
-//! Menzil does not evaluate Erlang terms. It searches them for *restrictions*, which are keys that
-//! limit access. A restriction stops startup, because ignoring it could admit clients that RabbitMQ
-//! refuses.
+//! An option that cannot be applied is reported, unless it is a *restriction*, which limits access.
+//! That stops startup, because ignoring it could admit clients that RabbitMQ refuses.
+//!
+//! Invariant: a file without one of the [`RESTRICTIONS`] never stops startup, as in release 0.3.0.
+
+mod keys;
 
 use std::path::{Path, PathBuf};
 
+use menzil_parse::erlang::{self, Term};
+
 use super::super::entry::{Entries, Entry, read};
-use super::{Environment, Translation};
+use super::{Environment, Translation, translate_entries};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
-/// Parts of the names of keys and applications that restrict access.
+/// Parts of the names of options and applications that restrict access.
+#[rustfmt::skip]
 const RESTRICTIONS: [&str; 9] = [
-    "auth_",
-    "_query",
-    "ssl_opt",
-    "ssl_config",
-    "_listeners",
-    "loopback_users",
-    "default_user",
-    "allow_anonymous",
-    "trust_store",
+    "auth_", "_query", "ssl_opt", "ssl_config", "_listeners", "loopback_users", "default_user",
+    "allow_anonymous", "trust_store",
 ];
-const ADVICE: &str = "Menzil does not read Erlang terms; write it in rabbitmq.conf, or in TOML";
 
-/// Checks that the settings file is not in Erlang's syntax, and that the Erlang files beside it
-/// have no restrictions.
-pub(super) fn check_files(
+/// The options that are restrictions too if their file has one, such as the default user's password.
+#[rustfmt::skip]
+const RELATED_RESTRICTIONS: [&str; 8] = [
+    "auth", "anonymous", "default_pass", "default_permissions", "listener", "tcp_config", "origins",
+    "ssl_cert",
+];
+
+/// The keys that name a file which must exist when the server starts.
+const FILE_KEYS: [&str; 4] = [
+    "load_definitions",
+    "management.load_definitions",
+    "definitions.local.path",
+    "motd_file",
+];
+
+const NO_KEY: &str = "rabbitmq.conf has no key for this value; use Menzil's settings for it";
+
+/// One option of an application, such as `{heartbeat, 30}`.
+struct ApplicationOption<'a> {
+    /// The start of the application's keys.
+    prefix: String,
+    /// The option's name and source, without a value.
+    source: Entry,
+    value: &'a Term,
+}
+
+/// Whether a settings file is in RabbitMQ's classic format.
+pub(super) fn is_classic(text: &Text<'_>) -> bool {
+    let mut lines = code_lines(text).filter(|(_, line)| !line.is_empty());
+    lines.next().is_some_and(|(_, line)| line.starts_with('['))
+}
+
+/// Applies the settings file if it is in the classic format, and the Erlang files beside it.
+pub(super) fn read_files(
     config: &Path,
     text: &Text<'_>,
     environment: Environment<'_>,
+    entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    if is_erlang_list(text) {
-        return Err(ConfigError {
-            place: config.display().to_string(),
-            what: "this is RabbitMQ's classic format, which Menzil does not read: write the \
-                   settings as rabbitmq.conf, with KEY = VALUE"
-                .to_owned(),
-        });
+    if is_classic(text) {
+        parse_applications(config, text)?;
+        read_file(config, text, entries, out)?;
     }
-
+    let classic = (!config.exists()).then(|| config.with_extension("config"));
     let advanced = environment
         .get("RABBITMQ_ADVANCED_CONFIG_FILE")
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
-    let classic = config.with_extension("config");
-    if !config.exists() && classic.exists() {
-        check_file(&classic, out)?;
-    }
-    if advanced.exists() {
-        check_file(&advanced, out)?;
+    for path in classic.into_iter().chain([advanced]) {
+        if path != config && path.exists() {
+            read_file(&path, &Text::decode(&read(&path)?), entries, out)?;
+        }
     }
     Ok(())
 }
 
-fn is_erlang_list(text: &Text<'_>) -> bool {
-    let mut lines = code_lines(text).filter(|(_, line)| !line.is_empty());
-    lines.next().is_some_and(|(_, line)| line.starts_with('['))
+fn read_file(
+    path: &Path,
+    text: &Text<'_>,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let source = |key: &str, place| Entry {
+        key: key.to_owned(),
+        value: String::new(),
+        place,
+        directory: path.parent().unwrap_or(path).to_owned(),
+    };
+    let at_line = |key: &str, term: &Term| source(key, format!("{}:{}", path.display(), term.line));
+    let has_restrictions =
+        code_lines(text).any(|(_, line)| is_restriction(&line.replace("{loopback_users,[]}", "")));
+    let applications = match parse_applications(path, text) {
+        Ok(applications) => applications,
+        Err(error) if has_restrictions => return Err(error),
+        Err(error) => {
+            if code_lines(text).any(|(_, line)| line.contains('{')) {
+                out.report_ignored(&source("the file", error.place), &error.what);
+            }
+            return Ok(());
+        }
+    };
+
+    let mut options = Vec::new();
+    for application in &applications {
+        let Some((name, list)) = application.as_property() else {
+            continue;
+        };
+        let Some(prefix) = keys::prefix_of(name) else {
+            out.report_ignored(&at_line(name, application), "Menzil does not run on Erlang");
+            continue;
+        };
+        for item in list.as_list().unwrap_or_default() {
+            options.extend(item.as_property().map(|(name, value)| ApplicationOption {
+                prefix: prefix.clone(),
+                source: at_line(name, item),
+                value,
+            }));
+        }
+    }
+    apply(options, has_restrictions, entries, out)
+}
+
+/// Parses a file of the form `[{APPLICATION, [{OPTION, VALUE}, …]}, …].`
+fn parse_applications(path: &Path, text: &Text<'_>) -> Result<Vec<Term>, ConfigError> {
+    let error = |line, what: &dyn std::fmt::Display| ConfigError {
+        place: format!("{}:{line}", path.display()),
+        what: format!("invalid Erlang terms: {what}"),
+    };
+    if let Some((line, _)) = code_lines(text).find(|(_, line)| !text.is_intact(line)) {
+        return Err(error(line, &"save the whole file as UTF-8"));
+    }
+    let term = erlang::parse(text.as_str_lossy()).map_err(|found| error(found.line, &found))?;
+    let is_valid = |application: &&Term| {
+        let options = application
+            .as_property()
+            .and_then(|(_, list)| list.as_list());
+        options.is_some_and(|options| options.iter().all(|item| item.as_property().is_some()))
+    };
+    let invalid = |term: &Term| error(term.line, &"expected [{APPLICATION, [{KEY, VALUE}]}].");
+    let applications = term.as_list().ok_or_else(|| invalid(&term))?;
+    match applications.iter().find(|item| !is_valid(item)) {
+        Some(application) => Err(invalid(application)),
+        None => Ok(applications.to_vec()),
+    }
+}
+
+/// Adds the entries of the restrictions, which are validated later, and then those of each other option
+/// that proves to be valid.
+fn apply(
+    options: Vec<ApplicationOption<'_>>,
+    has_restrictions: bool,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    let (restrictions, others): (Vec<_>, Vec<_>) = options
+        .into_iter()
+        .partition(|option| has_restrictions && option.is_restriction());
+    for option in restrictions {
+        if option.replace_entries(entries).is_none() {
+            return Err(option.source.unsupported_restriction_error(NO_KEY));
+        }
+    }
+    for option in others {
+        match option.try_on(entries) {
+            Ok(changed) => *entries = changed,
+            Err(reason) => out.report_ignored(&option.source, &reason),
+        }
+    }
+    Ok(())
+}
+
+impl ApplicationOption<'_> {
+    fn is_restriction(&self) -> bool {
+        let name = format!("{}{}", self.prefix, self.source.key);
+        is_restriction(&name) || RELATED_RESTRICTIONS.iter().any(|part| name.contains(part))
+    }
+
+    /// Returns the new entries, or `None` if the value has no form in `rabbitmq.conf`.
+    fn replace_entries(&self, entries: &mut Entries) -> Option<Vec<Entry>> {
+        let key = keys::key_of(&self.prefix, &self.source.key);
+        let pairs = keys::convert(&key, self.value)?;
+        entries.take(&key);
+        // The parts of `key_config` have no common prefix of their own.
+        if !self.prefix.starts_with(&key) {
+            entries.take_with_prefix(&key);
+        }
+        let entry = |(key, value)| Entry {
+            key,
+            value,
+            ..self.source.clone()
+        };
+        let added: Vec<_> = pairs.into_iter().map(entry).collect();
+        for entry in &added {
+            entries.insert(entry.clone());
+        }
+        Some(added)
+    }
+
+    /// Returns the entries with this option, or the reason why they would stop startup.
+    fn try_on(&self, entries: &Entries) -> Result<Entries, String> {
+        let mut changed = entries.clone();
+        for entry in self.replace_entries(&mut changed).ok_or(NO_KEY)? {
+            if FILE_KEYS.contains(&entry.key.as_str()) && !Path::new(&entry.path()).exists() {
+                return Err(format!("{} does not exist", entry.value));
+            }
+        }
+        let translate =
+            |entries: &Entries| translate_entries(entries.clone(), Translation::default());
+        match translate(&changed) {
+            Err(error) if translate(entries).is_ok() => Err(error.what),
+            Ok(_) | Err(_) => Ok(changed),
+        }
+    }
+}
+
+fn is_restriction(text: &str) -> bool {
+    RESTRICTIONS.iter().any(|part| text.contains(part))
 }
 
 /// Returns each line with its number, and without comments and spaces.
@@ -82,43 +244,6 @@ fn strip_comment_and_spaces(line: &str) -> String {
     stripped
 }
 
-/// Fails if the file has a restriction, and reports any other terms as having no effect.
-fn check_file(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
-    let bytes = read(path)?;
-    let text = Text::decode(&bytes);
-    let entry = |key: &str, place| Entry {
-        key: key.to_owned(),
-        value: String::new(),
-        place,
-        directory: PathBuf::new(),
-    };
-
-    let mut has_terms = false;
-    for (number, line) in code_lines(&text) {
-        has_terms |= line.contains('{');
-        // An empty list of loopback users restricts nothing, so it only gets a notice and is left
-        // out of the search below.
-        if line.contains("{loopback_users,[]}") {
-            let entry = entry("loopback_users", format!("{}:{number}", path.display()));
-            out.report_ignored(&entry, "write loopback_users = none in rabbitmq.conf");
-        }
-        let line = line.replace("{loopback_users,[]}", "");
-        let mut words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        if let Some(word) = words.find(|word| is_restriction(word)) {
-            return Err(entry(word, format!("{}:{number}", path.display()))
-                .unsupported_restriction_error(ADVICE));
-        }
-    }
-    if has_terms {
-        out.report_ignored(&entry("the file", path.display().to_string()), ADVICE);
-    }
-    Ok(())
-}
-
-fn is_restriction(key: &str) -> bool {
-    RESTRICTIONS.iter().any(|part| key.contains(part))
-}
-
 /// Reads arguments such as `-rabbit heartbeat 30 -rabbitmq_management load_definitions "FILE"`.
 pub(super) fn read_arguments(
     variable: &Entry,
@@ -130,11 +255,7 @@ pub(super) fn read_arguments(
     let mut words = variable.value.split_whitespace();
     while let Some(word) = words.next() {
         if word.starts_with(['-', '+']) {
-            prefix = match word.strip_prefix("-rabbitmq_") {
-                Some(plugin) => Some(format!("{plugin}.")),
-                None if word == "-rabbit" => Some(String::new()),
-                None => None,
-            };
+            prefix = word.strip_prefix('-').and_then(keys::prefix_of);
         }
         let Some(prefix) = &prefix else {
             out.report_ignored(
@@ -143,45 +264,47 @@ pub(super) fn read_arguments(
             );
             continue;
         };
-        // This word names the application. Its keys and values follow.
-        if word.starts_with('-') {
-            continue;
+        // Otherwise, this word names the application. Its keys and values follow.
+        if !word.starts_with('-') {
+            let source = variable.clone().with_key(word);
+            add_argument(prefix, source, &read_term(&mut words), entries, out)?;
         }
-
-        let value = read_term(&mut words);
-        let entry = Entry {
-            key: format!("{prefix}{word}"),
-            value: value.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
-            ..variable.clone()
-        };
-        add_argument(word, &value, entry, entries, out)?;
     }
     Ok(())
 }
 
-/// Adds the `entry` for one argument. `name` and `term` are its key and value as they were written.
+/// Adds the entries for one argument, whose name is the key of `source`.
 fn add_argument(
-    name: &str,
+    prefix: &str,
+    source: Entry,
     term: &str,
-    entry: Entry,
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    // Simple values become entries, as if they were in `rabbitmq.conf`. Lists and tuples cannot be
-    // translated, except for an empty `loopback_users`.
-    if matches!(name, "disk_free_limit" | "vm_memory_high_watermark") && !term.contains('{') {
+    let name = source.key.as_str();
+    let entry = Entry {
+        key: format!("{prefix}{name}"),
+        value: term.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
+        ..source.clone()
+    };
+    let is_restricting = is_restriction(&entry.key);
+    if term.starts_with(['[', '{']) {
+        match erlang::parse(&term.replace("\\\"", "\"")) {
+            Ok(value) => {
+                let option = ApplicationOption {
+                    prefix: prefix.to_owned(),
+                    source,
+                    value: &value,
+                };
+                apply(vec![option], is_restricting, entries, out)?;
+            }
+            Err(error) if is_restricting => return Err(entry.error(error)),
+            Err(error) => out.report_ignored(&entry, &error.to_string()),
+        }
+    } else if matches!(name, "disk_free_limit" | "vm_memory_high_watermark") {
         entries.insert(super::variables::watermark_entry(name, entry));
-    } else if name == "loopback_users" && term == "[]" {
-        entries.insert(Entry {
-            value: "none".to_owned(),
-            ..entry
-        });
-    } else if !term.starts_with(['[', '{']) {
-        entries.insert(entry);
-    } else if is_restriction(&entry.key) {
-        return Err(entry.unsupported_restriction_error(ADVICE));
     } else {
-        out.report_ignored(&entry, ADVICE);
+        entries.insert(entry);
     }
     Ok(())
 }

@@ -1,0 +1,175 @@
+//! Converts one option of an Erlang application into the keys and values of `rabbitmq.conf`.
+//!
+//! Most options follow one pattern: the names of nested properties are joined with dots, and the items
+//! of a list are numbered from 1. This module lists the exceptions.
+
+use menzil_parse::erlang::{Term, Value};
+
+/// The keys that differ from the joined names, as (start of the name, start of the key).
+#[rustfmt::skip]
+const RENAMED: &[(&str, &str)] = &[
+    ("cluster_nodes", "cluster_formation.classic_config.nodes"),
+    ("cluster_formation.peer_discovery_classic_config", "cluster_formation.classic_config"),
+    ("definitions.local_path", "definitions.local.path"),
+    ("definitions.url", "definitions.https.url"),
+    ("definitions.ssl_options", "definitions.tls"),
+    ("log.console.enabled", "log.console"),
+    ("log.file.file", "log.file"),
+    ("log.file.date", "log.file.rotation.date"),
+    ("log.file.size", "log.file.rotation.size"),
+    ("log.file.count", "log.file.rotation.count"),
+    ("log.categories", "log"),
+    ("log_levels.connection", "log.connection.level"),
+    ("management.cors_allow_origins", "management.cors.allow_origins"),
+    ("management.cors_max_age", "management.cors.max_age"),
+    ("management.content_security_policy", "management.csp.policy"),
+    ("management.max_http_body_size", "management.http.max_body_size"),
+    ("stomp.default_user.login", "stomp.default_user"),
+    ("stomp.default_user.passcode", "stomp.default_pass"),
+    ("auth_oauth2.key_config", "auth_oauth2"),
+    ("auth_oauth2.extra_scopes_source", "auth_oauth2.additional_scopes_key"),
+];
+
+/// The options that any application can have, with their keys.
+const COMMON: [(&str, &str); 6] = [
+    ("tcp_listeners", "listeners.tcp"),
+    ("ssl_listeners", "listeners.ssl"),
+    ("tcp_config", "tcp"),
+    ("ssl_config", "ssl"),
+    ("num_tcp_acceptors", "num_acceptors.tcp"),
+    ("num_ssl_acceptors", "num_acceptors.ssl"),
+];
+
+/// Keys with their values.
+type Pairs = Vec<(String, String)>;
+
+/// Returns the start of an application's keys, or `None` if it is not a part of RabbitMQ.
+pub(super) fn prefix_of(application: &str) -> Option<String> {
+    if application == "rabbit" {
+        return Some(String::new());
+    }
+    let plugin = application.strip_prefix("rabbitmq_")?;
+    Some(match plugin.strip_prefix("auth_backend_") {
+        Some(backend) => format!("auth_{backend}."),
+        None if plugin == "web_dispatch" => "http_dispatch.".to_owned(),
+        None => format!("{plugin}."),
+    })
+}
+
+/// Returns the key of an option. The keys of its parts begin with it.
+pub(super) fn key_of(prefix: &str, option: &str) -> String {
+    let common = COMMON.iter().find(|(name, _)| *name == option);
+    rename(format!("{prefix}{}", common.map_or(option, |(_, key)| key)))
+}
+
+fn rename(key: String) -> String {
+    let renamed = RENAMED.iter().find(|(name, _)| *name == key);
+    renamed.map_or(key, |(_, new)| (*new).to_owned())
+}
+
+/// Returns the pairs for the value of `key`, or `None` if `rabbitmq.conf` cannot express it.
+pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
+    let is_listeners = key.ends_with("listeners.tcp") || key.ends_with("listeners.ssl");
+    let last_part = key.rsplit('.').next().unwrap_or_default();
+    match last_part {
+        _ if is_listeners && term.as_list()?.is_empty() => Some(single(key, "none")),
+        _ if is_listeners => each_item(key, term, |key, item| Some(single(key, &listener(item)?))),
+        "loopback_users" if term.as_list()?.is_empty() => Some(single(key, "none")),
+        "loopback_users" | "default_user_tags" => {
+            let flag = |item: &Term| Some((format!("{key}.{}", item.as_scalar()?), "true".into()));
+            term.as_list()?.iter().map(flag).collect()
+        }
+        "default_permissions" => named(key, &["configure", "write", "read"], term.as_list()?),
+        "auth_backends" => each_item(key, term, backend),
+        "cached_backend" => backend(key, term),
+        "dn_lookup_bind" if term.as_scalar().is_none() => {
+            named(key, &["user_dn", "password"], term.as_tuple()?)
+        }
+        "vm_memory_high_watermark" => watermark(key, "relative", term),
+        "disk_free_limit" => watermark(key, "absolute", term),
+        "ip" => Some(single(key, &host(term)?)),
+        // The second item of `{Nodes, disc}` is the type of the node.
+        "nodes" => convert_plain(key, term.as_tuple().map_or(Some(term), <[Term]>::first)?),
+        _ => convert_plain(key, term),
+    }
+}
+
+fn convert_plain(key: &str, term: &Term) -> Option<Pairs> {
+    if let Some(value) = term.as_scalar() {
+        return Some(single(key, value));
+    }
+    each_item(key, term, |numbered_key, item| match item.as_property() {
+        // RabbitMQ accepts the options of an HTTPS listener with or without this level.
+        Some(("ssl_opts", value)) if key.ends_with("ssl") => convert(key, value),
+        Some((name, value)) => convert(&rename(format!("{key}.{name}")), value),
+        None => Some(single(numbered_key, item.as_scalar()?)),
+    })
+}
+
+fn each_item(
+    key: &str,
+    list: &Term,
+    convert_item: impl Fn(&str, &Term) -> Option<Pairs>,
+) -> Option<Pairs> {
+    let mut pairs = Vec::new();
+    for (item, number) in list.as_list()?.iter().zip(1_u64..) {
+        pairs.extend(convert_item(&format!("{key}.{number}"), item)?);
+    }
+    Some(pairs)
+}
+
+fn single(key: &str, value: &str) -> Pairs {
+    vec![(key.to_owned(), value.to_owned())]
+}
+
+/// Gives a name to each of a fixed number of items.
+fn named(key: &str, names: &[&str], items: &[Term]) -> Option<Pairs> {
+    if names.len() != items.len() {
+        return None;
+    }
+    let pair = |(name, item): (&&str, &Term)| {
+        Some((format!("{key}.{name}"), item.as_scalar()?.to_owned()))
+    };
+    names.iter().zip(items).map(pair).collect()
+}
+
+/// Converts `Backend` or `{Authentication, Authorization}`.
+fn backend(key: &str, term: &Term) -> Option<Pairs> {
+    match term.as_tuple() {
+        Some(roles) => named(key, &["authn", "authz"], roles),
+        None => Some(single(key, term.as_scalar()?)),
+    }
+}
+
+fn watermark(key: &str, default_kind: &str, term: &Term) -> Option<Pairs> {
+    let (kind, amount) = match term.as_property() {
+        Some(("absolute", amount)) => ("absolute", amount),
+        Some(("relative" | "mem_relative", amount)) => ("relative", amount),
+        Some(_) | None => (default_kind, term),
+    };
+    Some(single(&format!("{key}.{kind}"), amount.as_scalar()?))
+}
+
+/// Converts `Port` or `{Host, Port}`.
+fn listener(term: &Term) -> Option<String> {
+    let Some([address, port, ..]) = term.as_tuple() else {
+        return term.as_scalar().map(str::to_owned);
+    };
+    let port = port.as_scalar()?;
+    Some(match host(address)?.as_str() {
+        "auto" => port.to_owned(),
+        address => format!("{address}:{port}"),
+    })
+}
+
+/// Converts `"127.0.0.1"`, `{127,0,0,1}`, or the eight numbers of an IPv6 address.
+fn host(term: &Term) -> Option<String> {
+    let Value::Tuple(parts) = &term.value else {
+        return term.as_scalar().map(str::to_owned);
+    };
+    let numbers = parts.iter().map(|part| part.as_scalar()?.parse().ok());
+    match numbers.collect::<Option<Vec<u16>>>()?.as_slice() {
+        [a, b, c, d] => Some(format!("{a}.{b}.{c}.{d}")),
+        numbers => Some(std::net::Ipv6Addr::from(<[u16; 8]>::try_from(numbers).ok()?).to_string()),
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests of RabbitMQ's configuration in Erlang terms.
+
+use super::load;
+
+/// The terms must give the same settings as the keys.
+#[track_caller]
+fn assert_equivalent(terms: &str, keys: &str) {
+    let (expected, _) = load(&[("rabbitmq.conf", keys)], "").unwrap();
+    for files in [
+        &[("rabbitmq.conf", ""), ("advanced.config", terms)][..],
+        &[("rabbitmq.config", terms)],
+    ] {
+        assert_eq!(load(files, "").unwrap().0, expected, "{terms}");
+    }
+}
+
+#[test]
+fn terms_apply_as_their_keys() {
+    assert_equivalent(
+        r#"[{rabbit, [{heartbeat, 0}, {max_message_size, 1048576}, {consumer_timeout, undefined},
+             {tcp_listeners, [5673, {"127.0.0.1", 5674}, {{0,0,0,0,0,0,0,1}, 5675}]},
+             {vm_memory_high_watermark, {absolute, "1024MiB"}}, {disk_free_limit, {mem_relative, 1.5}},
+             {cluster_nodes, {['a@x', b@y], disc}}, {log, [{console, [{level, debug}]}]}]}]."#,
+        "heartbeat = 0\nmax_message_size = 1048576\nconsumer_timeout = undefined\n\
+         listeners.tcp.1 = 5673\nlisteners.tcp.2 = 127.0.0.1:5674\nlisteners.tcp.3 = ::1:5675\n\
+         vm_memory_high_watermark.absolute = 1024MiB\ndisk_free_limit.relative = 1.5\n\
+         cluster_formation.target_cluster_size_hint = 2\nlog.console.level = debug",
+    );
+    assert_equivalent(
+        r#"[{rabbit, [{default_user, <<"ada">>}, {default_user_tags, [monitoring]},
+             {default_permissions, [<<"^c">>, <<"^w">>, <<"^r">>]}, {loopback_users, [<<"ada">>]},
+             {auth_mechanisms, ['PLAIN']}, {ssl_listeners, [5671]},
+             {ssl_options, [{certfile, "/c"}, {keyfile, "/k"}, {cacertfile, "/a"}, {verify, verify_peer},
+                            {fail_if_no_peer_cert, true}, {versions, ['tlsv1.3']}]}]}]."#,
+        "default_user = ada\ndefault_user_tags.monitoring = true\ndefault_permissions.configure = ^c\n\
+         default_permissions.write = ^w\ndefault_permissions.read = ^r\nloopback_users.ada = true\n\
+         auth_mechanisms.1 = PLAIN\nlisteners.ssl.1 = 5671\nssl_options.certfile = /c\n\
+         ssl_options.keyfile = /k\nssl_options.cacertfile = /a\nssl_options.verify = verify_peer\n\
+         ssl_options.fail_if_no_peer_cert = true\nssl_options.versions.1 = tlsv1.3",
+    );
+    assert_equivalent(
+        r#"[{rabbitmq_management, [{listener, [{port, 8080}, {ip, {127,0,0,1}}]}, {path_prefix, "/q"}]},
+            {rabbitmq_mqtt, [{tcp_listeners, []}, {allow_anonymous, false}, {exchange, <<"devices">>}]},
+            {rabbitmq_web_mqtt, [{tcp_config, [{port, 8081}]}]},
+            {rabbitmq_stomp, [{default_user, [{login, "ada"}, {passcode, "x"}]}]}]."#,
+        "management.tcp.port = 8080\nmanagement.tcp.ip = 127.0.0.1\nmanagement.path_prefix = /q\n\
+         mqtt.listeners.tcp = none\nmqtt.allow_anonymous = false\nmqtt.exchange = devices\n\
+         web_mqtt.tcp.port = 8081\nstomp.default_user = ada\nstomp.default_pass = x",
+    );
+    assert_equivalent(
+        r#"[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]},
+            {rabbitmq_auth_backend_ldap, [{servers, ["ldap1"]}, {user_dn_pattern, "cn=${username},o=x"}]}]."#,
+        "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\nauth_ldap.servers.1 = ldap1\n\
+         auth_ldap.user_dn_pattern = cn=${username},o=x",
+    );
+}
+
+#[test]
+fn an_option_replaces_all_its_keys() {
+    let files = [
+        ("rabbitmq.conf", "listeners.tcp.default = 1\nheartbeat = 5"),
+        ("advanced.config", "[{rabbit, [{tcp_listeners, [2]}]}]."),
+    ];
+    let (settings, _) = load(&files, "").unwrap();
+    assert_eq!(settings.amqp.to_string(), "*:2");
+    assert_eq!(settings.heartbeat_seconds, 5);
+
+    let variable = "RABBITMQ_SERVER_START_ARGS=-rabbit tcp_listeners [{\"127.0.0.1\", 3}]";
+    let (settings, _) = load(&files, variable).unwrap();
+    assert_eq!(settings.amqp.to_string(), "127.0.0.1:3");
+}
+
+#[test]
+fn a_file_without_restrictions_never_stops_the_start() {
+    for (terms, notice) in [
+        (
+            "[{rabbit, [{heartbeat, soon}]}].",
+            "1: heartbeat has no effect",
+        ),
+        ("[{rabbit, [{hartbeat, 1}]}].", "1: hartbeat has no effect"),
+        ("[{rabbit, [\n{odd, {1, 2, 3}}]}].", "2: odd has no effect"),
+        (
+            "[{kernel, [{net_ticktime, 9}]}].",
+            "1: kernel has no effect",
+        ),
+        (
+            "[{rabbit, [{heartbeat, 1}\n}].",
+            "2: the file has no effect",
+        ),
+        (
+            "[{rabbit, [{load_definitions, \"/missing\"}]}].",
+            "1: load_definitions has no effect",
+        ),
+    ] {
+        let files = [
+            ("rabbitmq.conf", "heartbeat = 5"),
+            ("advanced.config", terms),
+        ];
+        let (settings, notices) = load(&files, "").unwrap();
+        assert_eq!(settings.heartbeat_seconds, 5);
+        let start = format!("advanced.config:{notice}");
+        assert!(
+            notices.iter().any(|text| text.starts_with(&start)),
+            "{notices:?}"
+        );
+    }
+}
+
+#[test]
+fn a_restriction_that_cannot_apply_stops_the_start() {
+    for terms in [
+        "[{rabbit, [{loopback_users, [<<\"a\">>]}]}",
+        "[{rabbit, [{default_user, <<\"a\">>}, {default_pass, {encrypted, <<\"x\">>}}]}].",
+        "[{rabbit, [{tcp_listeners, [{\"nowhere\", 1}]}]}].",
+        "[{rabbitmq_auth_backend_ldap, [{vhost_access_query, {constant, false}}]}].",
+        "[{rabbitmq_mqtt, [{allow_anonymous, perhaps}]}].",
+    ] {
+        let error = load(&[("rabbitmq.conf", ""), ("advanced.config", terms)], "").unwrap_err();
+        assert!(error.starts_with("advanced.config:1: "), "{terms}: {error}");
+    }
+}
