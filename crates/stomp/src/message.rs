@@ -74,7 +74,7 @@ fn delivery_mode(persistent: &[u8]) -> Result<Option<u8>, Fault> {
     let equals = |word: &[u8]| persistent.trim_ascii().eq_ignore_ascii_case(word);
     if equals(b"true") || equals(b"1") {
         Ok(Some(PERSISTENT))
-    } else if equals(b"false") || equals(b"0") {
+    } else if equals(b"false") || equals(b"0") || equals(b"") {
         Ok(None)
     } else {
         Err(Fault::invalid_header("persistent", "true or false"))

@@ -92,8 +92,13 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         state.node.settings.handshake_timeout_seconds
     }
 
-    /// An open connection times out after twice this time without input; 0 turns that off.
+    /// The interval of the client's heartbeats, or 0 if it sends none.
     fn heartbeat_seconds(&self) -> u64;
+
+    /// An open connection times out after this time without input; 0 turns that off.
+    fn silence_seconds_max(&self) -> u64 {
+        2 * self.heartbeat_seconds()
+    }
 
     /// When the server must send its next heartbeat.
     fn heartbeat_due_ms(&self) -> Option<u64>;
@@ -342,7 +347,7 @@ fn restart_idle_timer(handler: &mut impl FrameHandler, now_ms: u64) {
 fn timeout_at_ms(handler: &impl FrameHandler) -> Option<u64> {
     let framed = handler.framed();
     let seconds = if handler.is_open() {
-        2 * handler.heartbeat_seconds()
+        handler.silence_seconds_max()
     } else {
         handler.handshake_timeout_seconds()
     };

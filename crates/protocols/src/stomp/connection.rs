@@ -133,6 +133,11 @@ impl FrameHandler for Connection {
         self.heartbeat_seconds
     }
 
+    /// As in RabbitMQ, a client survives one skipped heart-beat.
+    fn silence_seconds_max(&self) -> u64 {
+        3 * self.heartbeat_seconds
+    }
+
     fn heartbeat_due_ms(&self) -> Option<u64> {
         self.with_outbound(|outbound| outbound.heart_beat_due())
             .flatten()
