@@ -11,6 +11,7 @@
 
 mod access;
 pub mod at_start;
+mod configured;
 mod exact;
 pub(crate) mod export;
 mod file;
@@ -40,6 +41,7 @@ use file::AssignTo;
 use ignored::Ignored;
 use syntax::{EntryLocation, read};
 
+pub use configured::ConfiguredDefinitions;
 pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
 pub(crate) use json::{table_from_json_fields, table_to_json};
@@ -134,7 +136,7 @@ impl From<ChangeError> for ImportError {
 }
 
 /// Parsed definitions, grouped by virtual host.
-pub struct ParsedDefinitions {
+pub(crate) struct ParsedDefinitions {
     pub(crate) plans: BTreeMap<String, Plan>,
     /// The objects of the plans as JSON, which the catalog stores until the import has finished.
     /// `None` if nothing needs to be stored.
@@ -142,9 +144,6 @@ pub struct ParsedDefinitions {
     /// The sections that the catalog stores, such as users and permissions.
     catalog_sections: access::CatalogSections,
     ignored_entries: Vec<Ignored>,
-    /// The hash of the files. It is set only with `definitions_skip_unchanged`, which skips an
-    /// import whose hash equals the hash of the previous import.
-    digest: Option<String>,
     /// Whether the import must leave operator policies unchanged, because its user may not set
     /// them.
     pub(crate) keeps_operator_policies: bool,

@@ -17,6 +17,7 @@ mod certificates;
 mod churn;
 mod cluster;
 mod collections;
+mod configuration;
 mod consumers;
 mod discards;
 mod episode;
@@ -251,6 +252,7 @@ impl Examination<'_> {
         state.transient_losses.examine(node, now, &mut report);
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
+        configuration::examine(node, &mut report);
         trial::examine(&mut report);
         alert_urls::examine(&self.doctor.route_problems.lock(), &mut report);
         if let Some(finding) = self.doctor.delivery_finding.lock().clone() {

@@ -66,6 +66,7 @@ pub(crate) enum Kind {
     MessagesDiscarded,
     TransientLoss,
     AlertDelivery,
+    NotApplied,
     TrialRestore,
     StartedEmpty,
     BackupReplaced,

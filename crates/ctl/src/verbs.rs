@@ -10,6 +10,7 @@ mod cluster_status;
 mod columns;
 mod connections;
 mod diagnostics;
+mod eval;
 mod groups;
 mod links;
 mod lists;
@@ -105,8 +106,7 @@ impl Verb {
             return verb.refuse();
         }
         if let Self::Cluster(cluster::Verb::Eval { expression }) = self {
-            // Only Erlang expressions that have an equivalent health check are supported.
-            cluster::health_check_path(expression)?;
+            eval::Expression::parse(expression)?;
         }
         if let Self::Operations(operations::Verb::ForgetClusterNode {
             name,

@@ -134,6 +134,7 @@ pub struct Node {
     pub events: Events,
     pub(crate) audit: crate::audit::state::AuditState,
     pub discards: crate::monitoring::discards::DiscardLog,
+    pub unapplied_configuration: Mutex<crate::monitoring::configuration::UnappliedConfiguration>,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Arc<Mutex<Option<Arc<crate::auth::topic_rules::TopicRules>>>>,
     /// Notified when ingest rules, leaderships or placements change, or a virtual host is deleted.

@@ -1,5 +1,6 @@
 //! What a node reports about itself: metrics, events, traces and warnings.
 
+pub mod configuration;
 pub mod discards;
 pub mod events;
 pub mod meters;

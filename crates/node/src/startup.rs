@@ -172,6 +172,7 @@ impl Startup {
             discards: crate::monitoring::discards::DiscardLog::default(),
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
+            unapplied_configuration: parking_lot::Mutex::default(),
             link_sources: parking_lot::Mutex::default(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),

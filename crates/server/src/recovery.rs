@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use menzil_admin::definitions::{ParsedDefinitions, at_start};
+use menzil_admin::definitions::{ConfiguredDefinitions, at_start};
 use menzil_node::driver::Node;
 use menzil_node::startup::{Startup, Threads};
 
@@ -10,7 +10,7 @@ use menzil_node::startup::{Startup, Threads};
 /// data.
 pub(crate) fn recover_node(
     startup: Startup,
-    definitions: Option<&mut ParsedDefinitions>,
+    definitions: Option<&mut ConfiguredDefinitions>,
 ) -> Result<(Arc<Node>, Threads), String> {
     startup.open(|settings, users, recovered| match definitions {
         Some(parsed) => at_start::check(settings, users, parsed, recovered),
@@ -21,7 +21,7 @@ pub(crate) fn recover_node(
 /// Completes a preceding restore and imports the definitions. It does nothing in a cluster.
 pub(crate) fn finish_single_server_recovery(
     node: &Arc<Node>,
-    definitions: Option<ParsedDefinitions>,
+    definitions: Option<ConfiguredDefinitions>,
 ) -> Result<(), String> {
     if node.cluster.is_none() {
         menzil_ingest::backup::finish_restore(node)?;

@@ -23,9 +23,14 @@ pub(crate) fn reload(
     sources: &Sources,
     applied: &mut AppliedSettings,
 ) {
-    match try_reload(node, services, sources, applied) {
-        Ok(()) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
-        Err(reason) => log::error(
+    let error = try_reload(node, services, sources, applied).err();
+    node.unapplied_configuration
+        .lock()
+        .reload_error
+        .clone_from(&error);
+    match error {
+        None => log::info("reloaded users, topic rules, redirections and TLS", &[]),
+        Some(reason) => log::error(
             "configuration not reloaded; keeping the previous settings",
             &[("why", &reason)],
         ),

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_admin::definitions::{self, ParsedDefinitions, at_start};
+use menzil_admin::definitions::{self, ConfiguredDefinitions, at_start};
 use menzil_admin::http::{self, Admin};
 use menzil_base::clock::{Clock, ManualTime};
 use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
@@ -83,7 +83,7 @@ pub struct Server {
     /// nodes or for a promotion.
     signals: Option<Signals>,
     /// The definitions that a member imports once its cluster is available.
-    cluster_definitions: Option<ParsedDefinitions>,
+    cluster_definitions: Option<ConfiguredDefinitions>,
     /// The store of the continuous backup, if `backup_url` is set.
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
@@ -248,7 +248,7 @@ struct PreparedStart {
     signals: Option<Signals>,
     runtime: Runtime,
     startup: Startup,
-    definitions: Option<ParsedDefinitions>,
+    definitions: Option<ConfiguredDefinitions>,
     /// The shovels and bridges that the settings define.
     static_links: Vec<StaticLink>,
     archive: Option<menzil_backup::Archive>,

@@ -122,8 +122,8 @@ def test_an_import_says_what_it_passed_over(ctl):
 
 def test_mistakes_are_told_with_their_fix(ctl):
     assert "settings; unknown policy key" in ctl("set_policy", "p", ".", '{"x-max-length":1}', code=69)
-    policy = {"vhost": "/", "name": "p", "pattern": ".", "definition": {"ha-mode": "all"}}
-    assert "remove the ha-*" in ctl("import_definitions", input=json.dumps({"policies": [policy]}), code=69)
+    policy = {"vhost": "/", "name": "p", "pattern": ".", "definition": {"ha-mode": "most"}}
+    assert "valid ha-mode" in ctl("import_definitions", input=json.dumps({"policies": [policy]}), code=69)
     assert "outside" in menzil("backup", "a/b", "--data-dir", ctl.node.data, cwd=ctl.node.data, code=1)
     assert not (ctl.node.data / "a").exists()
 

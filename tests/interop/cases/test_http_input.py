@@ -40,7 +40,7 @@ QUEUE, PUBLISH = "queues/%2F/wrong", "exchanges/%2F/amq.default/publish"
     ("GET", "queues?columns=" + "," * 100, None, "columns"),
     ("PUT", "queues/%2F/amq.rabbitmq.reply-to", {}, "name"),
     ("PUT", "global-parameters/deep", '{"value":' + "[" * 99 + "]" * 99 + "}", "nesting is limited"),
-    ("POST", "definitions/%2F", {"policies": [{"name": "p", "pattern": "", "definition": {"ha-mode": "all"}}]}, "remove the ha-*"),
+    ("POST", "definitions/%2F", {"policies": [{"name": "p", "pattern": "", "definition": {"ha-mode": "most"}}]}, "valid ha-mode"),
     ("GET", "overview?lengths_age=60&lengths_incr=0", None, "lengths_incr"),
 ], ids=lambda value: str(value)[:20])
 def test_the_reason_names_the_field(api, method, at, body, named):

@@ -46,7 +46,7 @@ pub(super) struct VirtualHost {
 
 #[derive(Deserialize)]
 pub(super) struct User {
-    name: String,
+    pub(super) name: String,
     password: Option<String>,
     password_hash: Option<String>,
     hashing_algorithm: Option<Hashing>,

@@ -2,7 +2,8 @@
 //! directory whose files form one import. The settings `cluster_name` and `cluster_tags` are
 //! applied first.
 //!
-//! Invariant: if the definitions have an error, the data directory is neither created nor changed.
+//! An unusable entry is left out and reported. Invariant: if the definitions have any other error, the
+//! data directory is neither created nor changed.
 //!
 //! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
 //! *draft* is an uncommitted copy of the catalog.
@@ -19,29 +20,25 @@ use menzil_node::driver::recovery::RecoveredShard;
 use menzil_node::metadata::catalog::audit::Actor;
 use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, ChangeError, change_catalog};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::file::DefinitionsFile;
+use super::configured::IMPORTED_HASH;
 use super::import::{finish_interrupted, prepare};
-use super::{
-    CONTENT_BYTES_MAX, EntryLocation, ImportError, ParsedDefinitions, import, plan, syntax,
-};
+use super::{CONTENT_BYTES_MAX, ConfiguredDefinitions, EntryLocation, ImportError, import, syntax};
 
 /// The global parameter with the cluster's tags.
 pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
-/// The global parameter with the hash of the files that were last imported at a start.
-const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
 /// Reads the files of the `definitions` setting, or returns `None` if it is empty. If the data
 /// directory is new, they are also checked here, against virtual hosts with only built-in
 /// exchanges.
-pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitions>, String> {
+pub fn read(settings: &Settings, users: &Users) -> Result<Option<ConfiguredDefinitions>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let mut combined = DefinitionsFile::default();
+    let mut contents = Vec::new();
     let mut hash = Sha256::new();
     for file in list_files(path).map_err(|error| format_file_error(path, &error))? {
         let bytes = if is_url(&file) {
@@ -50,56 +47,78 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitio
             std::fs::read(&file).map_err(Into::into)
         };
         let bytes = bytes.map_err(|error| format_file_error(&file, &error))?;
+        syntax::read(&bytes).map_err(|error| format_file_error(&file, &error))?;
         hash.update(&bytes);
-        combined.append(syntax::read(&bytes).map_err(|error| format_file_error(&file, &error))?);
+        contents.push(bytes);
     }
 
     let digest = Base64::encode_string(&hash.finalize());
     let digest = settings.definitions_skip_unchanged.then_some(digest);
-    if let Some(digest) = &digest {
-        // The hash is added to the definitions as a global parameter, so that it is committed
-        // together with the import.
-        let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": digest}]});
-        let entry = syntax::read(entry.to_string().as_bytes());
-        combined.append(entry.map_err(|error| format_file_error(path, &error))?);
-    }
-
-    let mut parsed =
-        plan::build_plans(combined).map_err(|error| describe_error(settings, &error))?;
-    parsed.digest = digest;
+    let mut definitions = ConfiguredDefinitions::new(contents, digest);
     if is_new_data_dir(&settings.data_dir) {
         // A new data directory has no recovered virtual hosts.
-        check(settings, users, &mut parsed, &[])?;
+        check(settings, users, &mut definitions, &[])?;
     }
-    Ok(Some(parsed))
+    Ok(Some(definitions))
 }
 
 /// Checks the definitions against the recovered state, before anything is written.
 pub fn check(
     settings: &Settings,
     users: &Users,
-    parsed: &mut ParsedDefinitions,
+    definitions: &mut ConfiguredDefinitions,
     recovered: &[RecoveredShard],
 ) -> Result<(), String> {
-    if is_unchanged(parsed, &users.catalog.read()) {
+    if is_unchanged(definitions, &users.catalog.read()) {
         return Ok(());
     }
-    let mut draft = catalog_draft(settings, users, recovered);
-    let result = prepare(&mut draft, parsed, |vhost, plan| {
-        let host = recovered
-            .iter()
-            .find(|host| !host.is_new && host.name.as_bytes() == vhost.as_bytes())?;
-        Some(import::check(&host.shard, vhost, plan))
+    let result = definitions.retry_without_unusable(settings, users, |mut parsed| {
+        let mut draft = catalog_draft(settings, users, recovered);
+        let prepared = prepare(&mut draft, &mut parsed, |vhost, plan| {
+            let host = recovered
+                .iter()
+                .find(|host| !host.is_new && host.name.as_bytes() == vhost.as_bytes())?;
+            Some(import::check(&host.shard, vhost, plan))
+        });
+        prepared.map(drop)
     });
-    result
-        .map(drop)
-        .map_err(|error| describe_error(settings, &error))
+    result.map_err(|error| describe_error(settings, &error))
 }
 
 /// Whether `definitions_skip_unchanged` is set, and the same files were imported before.
-pub(super) fn is_unchanged(parsed: &ParsedDefinitions, catalog: &Catalog) -> bool {
+fn is_unchanged(definitions: &ConfiguredDefinitions, catalog: &Catalog) -> bool {
     let stored = catalog.global_parameters.get([IMPORTED_HASH]);
-    parsed.digest.is_some() && stored.and_then(Value::as_str) == parsed.digest.as_deref()
+    definitions.digest.is_some() && stored.and_then(Value::as_str) == definitions.digest.as_deref()
+}
+
+/// Imports the usable entries, and reports the others.
+pub(super) fn import_usable(
+    node: &Node,
+    actor: &Actor,
+    mut definitions: ConfiguredDefinitions,
+) -> Result<(), ImportError> {
+    if is_unchanged(&definitions, &node.catalog.read()) {
+        return Ok(());
+    }
+    // The catalog need not store the objects for recovery if the next start imports the file again.
+    let is_repeated = definitions.digest.is_none() && node.cluster.is_none();
+    definitions.retry_without_unusable(&node.settings, &node.users, |mut parsed| {
+        if is_repeated {
+            parsed.objects_json = None;
+        }
+        import(node, actor, parsed, &mut |_, _| ()).map(drop)
+    })?;
+
+    let describe = |error| describe_error(&node.settings, error);
+    let skipped: Vec<_> = definitions.skipped.iter().map(describe).collect();
+    for reason in &skipped {
+        log::warn(
+            "an entry of the definitions was left out",
+            &[("why", reason)],
+        );
+    }
+    node.unapplied_configuration.lock().skipped_definitions = skipped;
+    Ok(())
 }
 
 /// Whether the settings have a name or tags for the cluster.
@@ -155,7 +174,7 @@ pub(super) fn catalog_draft<'a>(
 /// Finishes an interrupted import, then imports the setting's file.
 pub fn import_configured_files(
     node: &Node,
-    parsed: Option<ParsedDefinitions>,
+    definitions: Option<ConfiguredDefinitions>,
 ) -> Result<(), String> {
     let actor = Actor::definitions_import();
     if let Err(error) = finish_interrupted(node, &CatalogLock::acquire(node, &actor)) {
@@ -173,21 +192,11 @@ pub fn import_configured_files(
             &[("why", &error.to_string())],
         );
     }
-    let Some(mut parsed) = parsed else {
-        return Ok(());
-    };
-    if is_unchanged(&parsed, &node.catalog.read()) {
-        return Ok(());
+    match definitions {
+        Some(definitions) => import_usable(node, &actor, definitions)
+            .map_err(|error| describe_error(&node.settings, &error)),
+        None => Ok(()),
     }
-    if parsed.digest.is_none() {
-        // The catalog need not store the objects for recovery, because the next start imports the
-        // file again anyway.
-        parsed.objects_json = None;
-    }
-    let mut ignore_progress = |_, _| ();
-    import(node, &actor, parsed, &mut ignore_progress)
-        .map_err(|error| describe_error(&node.settings, &error))?;
-    Ok(())
 }
 
 /// The file itself, or the files of a directory in the order of their names. Editors' backups are

@@ -11,6 +11,7 @@ use menzil_base::config::IngestRule;
 use menzil_node::metadata::changes::Description;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use super::EntryLocation;
 use super::access::{CatalogSections, VirtualHost};
 use super::ignored::{self, Ignored};
 
@@ -134,6 +135,30 @@ impl DefinitionsFile {
             .extend(later.catalog.global_parameters);
         self.objects.append(later.objects);
         self.ignored_entries.extend(later.ignored_entries);
+    }
+
+    /// Removes one entry.
+    pub(super) fn remove(&mut self, EntryLocation(section, index): EntryLocation) {
+        fn remove<T>(entries: &mut Vec<T>, index: usize) {
+            if index < entries.len() {
+                entries.remove(index);
+            }
+        }
+
+        match section {
+            "vhosts" => remove(&mut self.catalog.vhosts, index),
+            "users" => remove(&mut self.catalog.users, index),
+            "permissions" => remove(&mut self.catalog.permissions, index),
+            "topic_permissions" => remove(&mut self.catalog.topic_permissions, index),
+            "global_parameters" => remove(&mut self.catalog.global_parameters, index),
+            "parameters" => remove(&mut self.objects.parameters, index),
+            "ingest_rules" => remove(&mut self.objects.ingest_rules, index),
+            "policies" => remove(&mut self.objects.policies, index),
+            "exchanges" => remove(&mut self.objects.exchanges, index),
+            "queues" => remove(&mut self.objects.queues, index),
+            "bindings" => remove(&mut self.objects.bindings, index),
+            _ => {}
+        }
     }
 
     /// Removes the sections that apply to the whole broker, and reports them as ignored.

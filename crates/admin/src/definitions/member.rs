@@ -14,7 +14,7 @@ use menzil_node::metadata::catalog::audit::Actor;
 use menzil_node::metadata::changes::CatalogLock;
 
 use super::import::finish_interrupted;
-use super::{ImportError, ParsedDefinitions, at_start, import, leaders};
+use super::{ConfiguredDefinitions, ImportError, at_start, leaders};
 
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// An attempt blocks other changes of the catalog, so the pause doubles after each failure, up to
@@ -22,7 +22,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the server stops. `setting` is the result of [`at_start::read`].
-pub async fn run(node: Arc<Node>, mut setting: Option<ParsedDefinitions>) {
+pub async fn run(node: Arc<Node>, mut setting: Option<ConfiguredDefinitions>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
@@ -78,7 +78,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<ParsedDefinitions>) {
 fn import_setting(
     node: &Node,
     actor: &Actor,
-    parsed: Option<ParsedDefinitions>,
+    parsed: Option<ConfiguredDefinitions>,
 ) -> Result<(), ImportError> {
     at_start::set_cluster_name_and_tags(node, actor)?;
     let parsed = match parsed {
@@ -88,9 +88,8 @@ fn import_setting(
     let reason = match parsed {
         Ok(None) => return Ok(()),
         Err(reason) => reason,
-        Ok(Some(parsed)) if at_start::is_unchanged(&parsed, &node.catalog.read()) => return Ok(()),
-        Ok(Some(parsed)) => match import(node, actor, parsed, &mut |_, _| ()) {
-            Ok(_) => return Ok(()),
+        Ok(Some(parsed)) => match at_start::import_usable(node, actor, parsed) {
+            Ok(()) => return Ok(()),
             Err(error) if error.is_temporary => return Err(error),
             Err(error) => at_start::describe_error(&node.settings, &error),
         },

@@ -194,7 +194,6 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
         objects_json: if has_objects { objects } else { None },
         catalog_sections,
         ignored_entries,
-        digest: None,
         keeps_operator_policies: false,
     })
 }
@@ -422,15 +421,7 @@ fn parse_imported_policy(
 ) -> Result<PolicyDefinition, String> {
     parse_policy(name, is_operator, parts).map_err(|errors| {
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
-        let fields = parts.definition.as_ref().and_then(Json::as_object);
-        let has_mirroring_keys =
-            fields.is_some_and(|fields| fields.keys().any(|key| key.starts_with("ha-")));
-        let fix = if has_mirroring_keys {
-            "; queue mirroring is not supported: remove the ha-* keys, and any policy that is then empty"
-        } else {
-            ""
-        };
-        format!("Validation failed: {}{fix}", texts.join("; "))
+        format!("Validation failed: {}", texts.join("; "))
     })
 }
 

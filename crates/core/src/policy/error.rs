@@ -146,7 +146,7 @@ mod tests {
                 "{error}"
             );
         }
-        for name in ["ha-mode", "", "x-", "length"] {
+        for name in ["mirroring", "", "x-", "length"] {
             let error = unknown_key_message(name.as_bytes(), false);
             assert!(error.contains("docs/reference/arguments.md"), "{error}");
         }

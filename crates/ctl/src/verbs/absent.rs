@@ -67,7 +67,7 @@ const WITHOUT_EFFECT: &[Group] = &[
     ("force_boot", "a node never waits for peers"),
     (
         "remove_classic_queue_mirroring_from_policies",
-        "it stores no policies with mirroring keys",
+        "mirroring keys have no effect, so they can stay",
     ),
     (
         "rotate_logs",

@@ -56,7 +56,7 @@ pub(crate) enum Verb {
     /// Always passes on Menzil, which deprecates no feature
     #[command(hide = true)]
     CheckIfAnyDeprecatedFeaturesAreUsed,
-    /// Always passes on Menzil, which stores no mirroring keys
+    /// Always passes on Menzil, where mirroring keys have no effect
     #[command(hide = true)]
     CheckIfClusterHasClassicQueueMirroringPolicy,
     /// Check that the server listens on a port
@@ -148,11 +148,13 @@ impl Verb {
             Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
                 let mut policies = lists::mirroring_policies(context, "policies")?;
                 policies.extend(lists::mirroring_policies(context, "operator-policies")?);
-                fail_if_any("policies mirror classic queues", &names(&policies))?;
+                if !is_menzil(context)? {
+                    fail_if_any("policies mirror classic queues", &names(&policies))?;
+                }
                 message_for_product(
                     context,
                     "No policy mirrors classic queues",
-                    "Nothing to check: Menzil stores no policies with mirroring keys",
+                    "Nothing to check: mirroring keys have no effect in Menzil",
                 )
             }
             Self::CheckPortListener { number } => check_health(
@@ -192,13 +194,16 @@ fn message_for_product(
     success_message: &'static str,
     on_menzil: &'static str,
 ) -> Result<&'static str, Error> {
-    let overview = context.client.get(&["overview"])?;
-    let is_menzil = field(&overview, "product_name") == "Menzil";
-    Ok(if is_menzil {
+    Ok(if is_menzil(context)? {
         on_menzil
     } else {
         success_message
     })
+}
+
+fn is_menzil(context: &Context) -> Result<bool, Error> {
+    let overview = context.client.get(&["overview"])?;
+    Ok(field(&overview, "product_name") == "Menzil")
 }
 
 fn names(objects: &[serde_json::Value]) -> Vec<String> {

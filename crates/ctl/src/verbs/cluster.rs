@@ -7,6 +7,7 @@
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use super::eval::Expression;
 use super::moves::{LossWatch, poll_while_moving, report_loss};
 use super::{Context, cluster_status, poll_until};
 use crate::error::{Error, Exit, NotFoundExt as _};
@@ -57,7 +58,6 @@ pub(crate) enum Verb {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let Context { output, .. } = context;
         match self {
             Self::ClusterStatus => cluster_status::show(context),
             Self::AwaitOnlineNodes { count } => cluster_status::await_nodes(context, count),
@@ -71,14 +71,7 @@ impl Verb {
             Self::MoveLeader { to, force } => move_leader(context, &to, force)
                 .or_not_found(Exit::Data, &format!("vhost {:?}", context.vhost())),
             Self::AwaitOnlineQuorumPlusOne => await_spare_quorum(context),
-            Self::Eval { expression } => {
-                let passed = passes_health_check(context, health_check_path(&expression)?)?;
-                output.print_result(
-                    &json!({"result": "ok", "value": passed}),
-                    &[passed.to_string()],
-                );
-                Ok(())
-            }
+            Self::Eval { expression } => Expression::parse(&expression)?.answer(context),
         }
     }
 }
@@ -136,20 +129,6 @@ fn move_leader(context: &Context, node: &str, force: bool) -> Result<(), Error> 
         return Err(Exit::Timeout.with_message("the leader has not moved yet"));
     }
     Ok(())
-}
-
-/// Returns the path of the health check that is equivalent to an Erlang expression.
-pub(super) fn health_check_path(expression: &str) -> Result<&'static str, Error> {
-    match expression.trim().trim_end_matches('.') {
-        "rabbit_nodes:reached_target_cluster_size()" => Ok("reached-target-cluster-size"),
-        "rabbit:is_running()" | "rabbit:is_booted()" => Ok("metadata-store/initialized"),
-        "rabbit:is_serving()" => Ok("is-in-service"),
-        _ => Err(Exit::Usage.with_message(
-            "eval is not supported: Menzil does not run on Erlang, and answers only \
-             rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving() and \
-             rabbit_nodes:reached_target_cluster_size()",
-        )),
-    }
 }
 
 /// Runs a health check, and returns whether it passed. The server reports a failure with 503.

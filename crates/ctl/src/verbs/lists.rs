@@ -79,10 +79,10 @@ pub(crate) enum Verb {
         #[command(flatten)]
         selection: ColumnSelection,
     },
-    /// List policies with mirroring keys; Menzil refuses those
+    /// List policies with mirroring keys, which have no effect in Menzil
     #[command(hide = true)]
     ListPoliciesWithClassicQueueMirroring,
-    /// List operator policies with mirroring keys; Menzil refuses those
+    /// List operator policies with mirroring keys, which have no effect in Menzil
     #[command(hide = true)]
     ListOperatorPoliciesWithClassicQueueMirroring,
 }

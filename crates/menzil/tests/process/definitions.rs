@@ -231,28 +231,28 @@ fn a_file_with_a_mistake_changes_nothing_and_names_it() {
     }
     let (status, _) = server.stop();
     assert!(status.success());
-    for (number, (_, told)) in WRONG.into_iter().enumerate() {
-        let file = folder.path().join(format!("{number}.json"));
-        let mut command = menzil(&[
-            "server",
-            "--amqp",
-            "127.0.0.1:0",
-            "--mqtt",
-            "off",
-            "--metrics=off",
-            "--http",
-            "off",
-            "--data-dir",
-            path,
-        ]);
-        let output = command.arg("--definitions").arg(&file).output().unwrap();
-        assert_eq!(output.status.code(), Some(1));
-        let error = text(&output.stderr);
-        assert!(error.contains(told), "{error}");
+    for (content, told) in WRONG.into_iter().filter(|(_, told)| is_syntax_error(told)) {
+        let (code, error) = start(&data, &write(folder.path(), "file.json", content), &[]);
+        assert!(code == Some(1) && error.contains(told), "{error}");
     }
     let server = Server::start(&data, &[]);
     assert_eq!(objects(path), [7, 0, 0, 0]);
     server.kill();
+}
+
+fn is_syntax_error(told: &str) -> bool {
+    told.starts_with("line ") || told.starts_with("invalid type")
+}
+
+/// Starts a server, and returns the text of its finding about the definitions.
+fn skipped_at_start(data: &Path, file: &str, words: &[&str]) -> String {
+    let server = Server::start(data, &[&["--definitions", file], words].concat());
+    let report = run(&["doctor", "--json", "--data-dir", data.to_str().unwrap()]);
+    server.kill();
+    let report: serde_json::Value = serde_json::from_slice(&report.stdout).unwrap();
+    let findings = report["findings"].as_array().unwrap();
+    let finding = findings.iter().find(|one| one["object"] == "definitions");
+    finding.map_or_else(String::new, |one| one["text"].as_str().unwrap().to_owned())
 }
 
 /// Exit code and log of a start that ends by itself.
@@ -274,15 +274,21 @@ fn start(data: &Path, file: &str, words: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_start_that_is_refused_for_its_file_makes_nothing() {
+fn a_start_skips_an_unusable_entry_and_makes_nothing_for_an_unreadable_file() {
     let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
     for (number, (content, told)) in WRONG.into_iter().enumerate() {
+        let data = folder.path().join(number.to_string());
         let file = write(folder.path(), &format!("{number}.json"), content);
-        let (code, error) = start(&data, &file, &[]);
-        assert!(code == Some(1) && error.contains(told), "{error}");
-        assert!(!data.exists(), "{content}");
+        if is_syntax_error(told) {
+            let (code, error) = start(&data, &file, &[]);
+            assert!(code == Some(1) && error.contains(told), "{error}");
+            assert!(!data.exists(), "{content}");
+        } else {
+            let finding = skipped_at_start(&data, &file, &[]);
+            assert!(finding.contains(told), "{content}: {finding}");
+        }
     }
+    let data = folder.path().join("data");
     let server = Server::start(&data, &[]);
     server.kill();
     // What it would bind is there, but not where it says.
@@ -290,24 +296,17 @@ fn a_start_that_is_refused_for_its_file_makes_nothing() {
         "destination_type": "queue"}]}"#;
     let file = write(folder.path(), "wrong.json", wrong);
     let hosts = ["--set", r#"virtual_hosts=["/", "new"]"#];
-    let (code, error) = start(&data, &file, &hosts);
-    assert_eq!(code, Some(1));
+    let finding = skipped_at_start(&data, &file, &hosts);
     assert!(
-        error.contains(r#"bindings[0] "amq.topic -> none": NOT_FOUND - no queue 'none'"#),
-        "{error}"
+        finding.contains(r#"bindings[0] "amq.topic -> none": NOT_FOUND - no queue 'none'"#),
+        "{finding}"
     );
-    let server = Server::start(&data, &[]);
-    let stats = run(&["stats", "--json", "--data-dir", data.to_str().unwrap()]);
-    let stats: serde_json::Value = serde_json::from_slice(&stats.stdout).unwrap();
-    assert_eq!(stats["virtual_hosts"].as_array().unwrap().len(), 1);
-    server.kill();
     let right = wrong.replace("none", "q").replace(
         "{\"bindings\"",
         r#"{"queues": [{"vhost": "new", "name": "q"}], "bindings""#,
     );
     let file = write(folder.path(), "right.json", &right);
-    let server = Server::start(&data, &[&["--definitions", &file], &hosts[..]].concat());
-    server.kill();
+    assert_eq!(skipped_at_start(&data, &file, &hosts), "");
 }
 
 #[test]

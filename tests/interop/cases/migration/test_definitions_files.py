@@ -38,6 +38,13 @@ def refused_start(data, definitions):
     return menzil("server", *NO_PORTS, "--data-dir", data, "--definitions", definitions, code=1)
 
 
+def skipped(server):
+    """Stops the server, and returns what its start has left out of the definitions."""
+    findings = server.api().get("doctor")["findings"]
+    server.stop()
+    return next(one["text"] for one in findings if one["object"] == "definitions")
+
+
 def test_every_form_gives_the_same_definitions(node, tmp_path):
     (tmp_path / "start").mkdir()
     for form, encode in FORMS.items():
@@ -65,7 +72,8 @@ def test_errors_name_the_file_the_line_and_the_fix(node, tmp_path):
         (b"", "line 1, ", "the file is empty"),
     ]:
         file.write_bytes(content)
-        for error in (Ctl(server)("import_definitions", file, code=69), refused_start(tmp_path / "data", file)):
+        at_start = skipped(node(definitions=file)) if "queues[" in place else refused_start(tmp_path / "data", file)
+        for error in (Ctl(server)("import_definitions", file, code=69), at_start):
             assert f"{file}: {place}" in error and fix in error, error
         answer = server.api().request("POST", "definitions", upload(content), dry_run="true")
         assert answer.json["reason"].startswith(place)
@@ -93,13 +101,10 @@ def test_a_directory_is_one_import_in_name_order(node, tmp_path):
 
     (folder / "40.json").write_text(queues("c"))
     (folder / "50.json").write_text(queues("d", "a", durable=False))
-    for data in (server.data, tmp_path / "new"):
-        assert f'{folder}/50.json: line 3, queues[1] "a": ' in refused_start(data, folder)
-    assert not (tmp_path / "new").exists()
-    for name in ("40.json", "50.json"):
-        (folder / name).unlink()
     server.start()
-    assert names(server) == {"a", "b"}
+    assert names(server) == {"a", "b", "c", "d"}
+    for started in (server, node(definitions=folder)):
+        assert f'{folder}/50.json: line 3, queues[1] "a": ' in skipped(started)
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ def test_policy_keys_are_validated_as_in_rabbitmq(node):
         ("policies", {"federation-upstream": 1}, "1 is not a valid federation upstream name"),
         ("policies", {"federation-upstream": "a", "federation-upstream-set": "b"}, "cannot specify"),
         ("policies", {"queue-master-locator": "x"}, "is not a valid master locator"),
-        ("policies", {"ha-mode": "all"}, "are not recognised policy settings"),
+        ("policies", {"ha-mood": "all"}, "are not recognised policy settings"),
         ("operator-policies", {"federation-upstream": "a"}, "are not recognised policy settings"),
     ]:
         answer = api.request("PUT", f"{kind}/%2F/p", {"pattern": "", "definition": definition})

@@ -116,7 +116,7 @@ def with_blockers():
         vhosts=[{"name": "/"}, {"name": "odd", "metadata": {"default_queue_type": "odd"}}],
         permissions=[{"user": name, "vhost": vhost, "configure": "", "write": "", "read": ""}
                      for name, vhost in [("ada", "/"), ("old", "/"), ("guest", "odd")]],
-        policies=[policy("mirror", "^none", {"ha-mode": "all"}), policy("behind", "^x.*(?<!y)$", {"max-length": 1}),
+        policies=[policy("mirror", "^none", {"mirrors": "all"}), policy("behind", "^x.*(?<!y)$", {"max-length": 1}),
                   policy("link", "^none", {"federation-upstream-set": "all"})],
         parameters=[{"vhost": "/", "component": "shovel", "name": "move", "value": {"src-uri": "amqp://u:hidden@a"}}],
         bindings=[binding("inner", "orders"), binding("jms", "orders"), binding("amq.topic", "log"),

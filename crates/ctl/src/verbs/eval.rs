@@ -1,0 +1,98 @@
+//! Answers the Erlang expressions that probes and configuration tools pass to `eval`.
+
+use menzil_parse::erlang::{self, Term, Value};
+use serde_json::json;
+
+use super::Context;
+use super::cluster::passes_health_check;
+use crate::error::{Error, Exit};
+use crate::output::field;
+
+/// An expression that has an equivalent in Menzil.
+pub(super) enum Expression {
+    /// The path of a health check.
+    HealthCheck(&'static str),
+    /// Puppet and Salt check a password in this way.
+    Login { user: String, password: String },
+}
+
+impl Expression {
+    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        let known = erlang::parse(text).ok().and_then(|term| Self::of(&term));
+        known.ok_or_else(|| {
+            Exit::Usage.with_message(
+                "eval is not supported: Menzil does not run on Erlang, and answers only \
+                 rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving(), \
+                 rabbit_nodes:reached_target_cluster_size() and the password checks of Puppet \
+                 and Salt",
+            )
+        })
+    }
+
+    fn of(term: &Term) -> Option<Self> {
+        let Value::Call(function, arguments) = &term.value else {
+            return None;
+        };
+        match (function.as_str(), arguments.as_slice()) {
+            ("rabbit_nodes:reached_target_cluster_size", []) => {
+                Some(Self::HealthCheck("reached-target-cluster-size"))
+            }
+            ("rabbit:is_running" | "rabbit:is_booted", []) => {
+                Some(Self::HealthCheck("metadata-store/initialized"))
+            }
+            ("rabbit:is_serving", []) => Some(Self::HealthCheck("is-in-service")),
+            ("rabbit_access_control:check_user_pass_login", [user, password]) => {
+                Self::login(user, password)
+            }
+            (
+                "rabbit_auth_backend_internal:check_user_login"
+                | "rabbit_auth_backend_internal:user_login_authentication",
+                [user, properties],
+            ) => match properties.as_list()?.first()?.as_property()? {
+                ("password", password) => Self::login(user, password),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    fn login(user: &Term, password: &Term) -> Option<Self> {
+        Some(Self::Login {
+            user: binary(user)?.to_owned(),
+            password: binary(password)?.to_owned(),
+        })
+    }
+
+    pub(super) fn answer(self, context: &Context) -> Result<(), Error> {
+        let value = match self {
+            Self::HealthCheck(path) => json!(passes_health_check(context, path)?),
+            Self::Login { user, password } => {
+                let body = json!({"username": user, "password": password});
+                let verdict = context.client.post(&["auth", "verify"], &body)?;
+                // The tools search the answer for words, so it does not repeat the user's name.
+                if field(&verdict, "authenticated") == true {
+                    json!("{ok,user}")
+                } else {
+                    json!("{refused,\"invalid credentials\",[]}")
+                }
+            }
+        };
+        let line = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
+        context
+            .output
+            .print_result(&json!({"result": "ok", "value": value}), &[line]);
+        Ok(())
+    }
+}
+
+/// Returns the text of `<<"TEXT">>` or `list_to_binary("TEXT")`.
+fn binary(term: &Term) -> Option<&str> {
+    if let Value::Call(function, arguments) = &term.value
+        && function == "list_to_binary"
+    {
+        return arguments.first()?.as_scalar();
+    }
+    term.as_scalar()
+}

@@ -1,0 +1,99 @@
+"""Configuration that RabbitMQ starts with, but that Menzil cannot apply in full."""
+
+import json
+import signal
+
+import pytest
+from command_line import NO_PORTS, Ctl, menzil
+from mqtt_node import node  # noqa: F401
+from support.doctor_repairs import clears
+
+EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
+
+
+def unapplied(server):
+    return {one["object"]: one for one in server.api().get("doctor")["findings"] if one["kind"] == "not_applied"}
+
+
+def queue(name, **arguments):
+    return {"vhost": "/", "name": name, "durable": True, "arguments": arguments}
+
+
+@clears("not_applied")
+def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path):
+    file = tmp_path / "definitions.json"
+    file.write_text(json.dumps({"queues": [queue("a", **{"x-message-ttl": 60_000})]}))
+    server = node(definitions=file, definitions_skip_unchanged="true")
+    assert unapplied(server) == {}
+    binding = {"vhost": "/", "source": "amq.topic", "destination": "a", "destination_type": "queue"}
+    content = {
+        "users": [{"name": "broken", "password_hash": "?"}, {"name": "ada", "password": "example"}],
+        "permissions": [{"user": user, "vhost": "/", **EVERYTHING} for user in ("broken", "ada")],
+        "queues": [queue("odd", **{"x-max-length": -1}), queue("a", **{"x-message-ttl": 90_000}), queue("b")],
+        "bindings": [binding],
+    }
+    file.write_text(json.dumps(content))
+    for _ in range(2):
+        server.crash()
+        assert "left out 4 items" in unapplied(server)["definitions"]["text"]
+    assert 'queues[1] "a": PRECONDITION_FAILED' in server.logged().replace('\\"', '"')
+    api = server.api()
+    assert {one["name"]: one["arguments"].get("x-message-ttl") for one in api.get("queues")} == {"a": 60_000, "b": None}
+    assert len(api.get("bindings/%2F/e/amq.topic/q/a")) == 1
+    assert {one["user"] for one in api.get("permissions")} == {"ada", "guest"}
+
+    file.write_text(json.dumps({"queues": [queue("b")]}))
+    server.crash()
+    assert unapplied(server) == {}
+
+
+@pytest.mark.parametrize("content", [
+    {"users": [{"name": "guest", "password_hash": "?"}]},
+    {"permissions": [{"user": "guest", "vhost": "/", **EVERYTHING, "read": "("}]},
+    {"users": [{"name": "ada", "password": "example"}],
+     "topic_permissions": [{"user": "ada", "vhost": "/", "exchange": "amq.topic", "write": "(", "read": ""}]},
+], ids=["password", "permission", "topic permission"])
+def test_an_unusable_restriction_stops_the_start(tmp_path, content):
+    (tmp_path / "file.json").write_text(json.dumps(content))
+    error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json", code=1)
+    assert f"{list(content)[-1]}[0]" in error and not (tmp_path / "data").exists()
+
+
+def test_mirroring_keys_leave_the_rest_of_their_policy_in_force(node):
+    server = node()
+    definition = {"ha-mode": "exactly", "ha-params": 2, "ha-sync-mode": "automatic", "max-length": 1}
+    Ctl(server)("set_policy", "ha", "^", json.dumps(definition))
+    api = server.api()
+    assert api.get("policies/%2F/ha")["definition"] == definition
+    for kind, length in ("classic", 1), ("quorum", None):
+        api.put(f"queues/%2F/{kind}", {"durable": True, "arguments": {"x-queue-type": kind}})
+        assert api.get(f"queues/%2F/{kind}")["effective_policy_definition"].get("max-length") == length
+    assert "no effect" in Ctl(server)("check_if_cluster_has_classic_queue_mirroring_policy")
+
+
+def test_a_node_that_should_be_in_a_cluster_says_so(node):
+    finding = unapplied(node(cluster_size_hint=3))["cluster_peers"]
+    assert finding["severity"] == "serious" and "MENZIL_CLUSTER_PEERS" in finding["fix"]
+
+
+def test_a_failed_reload_is_reported_until_one_succeeds(node, tmp_path, until):
+    rules = tmp_path / "acl"
+    rules.write_text("topic readwrite #\n")
+    server = node(mqtt_acl_file=rules)
+    rules.unlink()
+    server.process.send_signal(signal.SIGHUP)
+    assert str(rules) in until(lambda: unapplied(server).get("reload"))["text"]
+    rules.write_text("topic readwrite #\n")
+    server.process.send_signal(signal.SIGHUP)
+    until(lambda: unapplied(server) == {})
+
+
+@pytest.mark.parametrize("expression", [
+    'rabbit_access_control:check_user_pass_login(list_to_binary("refused"), list_to_binary("%s")).',
+    'rabbit_auth_backend_internal:check_user_login(<<"refused">>, [{password, <<"%s">>}]).',
+], ids=["puppet", "salt"])
+def test_eval_checks_a_password(node, expression):
+    ctl = Ctl(node())
+    ctl("add_user", "refused", 'a"b)')
+    assert ctl("eval", expression % r'a\"b)').strip() == "{ok,user}"
+    assert ctl("eval", expression % "other").strip() == '{refused,"invalid credentials",[]}'
