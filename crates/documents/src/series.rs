@@ -33,6 +33,7 @@ use menzil_model::CollectionName;
 
 use self::fold::Aggregator;
 pub use self::fold::SkippedReadings;
+pub use self::late_devices::LateReadings;
 pub use self::limits::topic_series_max;
 pub use self::progress::Progress;
 pub use self::query::{Bucket, LatestReading, Plan, Range};

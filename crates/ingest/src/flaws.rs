@@ -19,7 +19,7 @@ use crate::series_size::SeriesSize;
 
 /// A counter's recent count is reset after this long without a new flaw. It is also reset when the
 /// collection's ingest rules change.
-const RECENT_PERIOD: Duration = Duration::from_hours(1);
+pub const RECENT_PERIOD: Duration = Duration::from_hours(1);
 
 /// The limits on the number and the length of a counter's example topics.
 const EXAMPLES_MAX: usize = 3;
@@ -47,6 +47,8 @@ pub struct Flaws {
     pub are_series_paused: bool,
     /// The topics or devices whose late readings the series do not count.
     pub late_devices: Vec<String>,
+    /// When PostgreSQL was found to lack documents that it had stored.
+    pub lost_documents_at: Option<Instant>,
     /// Since when alerts on readings have waited for a correction.
     pub alerts_wait_since: Option<Instant>,
     /// The size of the series, or `None` if the collection has none.

@@ -9,6 +9,7 @@
 //! cluster, the series of a majority must have counted it.
 
 pub(crate) mod budget;
+mod late_devices;
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ use menzil_documents::sink::{Cursor, Retention};
 use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 
 use self::budget::DiskBudget;
+use self::late_devices::LateDeviceSearch;
 use crate::alerts::writer::AlertWriter;
 use crate::writer::Target;
 
@@ -35,9 +37,6 @@ const SLICE_UPDATES_MAX: usize = 10_000;
 const SLICED_MESSAGES_MAX: u64 = 16_384;
 const SLICED_TIME_MAX: Duration = Duration::from_mins(1);
 
-/// How often paused series look for a device that causes the pause.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
-
 /// The value of [`SeriesWriter::cutoffs`] while no rollup expires.
 const KEEP_ALL: [i64; 3] = [0; 3];
 
@@ -52,8 +51,7 @@ pub(crate) struct SeriesWriter {
     budget: DiskBudget,
     /// Whether the backfill waits for disk space.
     is_paused: bool,
-    /// When paused series last looked for a device to exclude, and the id of the last document then.
-    last_search: Option<(Instant, u64)>,
+    late_devices: LateDeviceSearch,
     /// Since when the backfill counts the rest of a batch that was too much for one transaction.
     finishing_since: Option<Instant>,
     /// The documents that have been stored since then, including that batch.
@@ -111,6 +109,7 @@ impl SeriesWriter {
             self.repeats = None;
             // The new rules may leave out the readings that did not fit.
             self.budget = DiskBudget::default();
+            self.late_devices = LateDeviceSearch::default();
             target.start_replication();
         }
         self.settings = settings;
@@ -241,9 +240,13 @@ impl SeriesWriter {
         if !self.is_backfilling(cursor) {
             self.budget.end_backfill();
         }
-        self.is_paused = self.is_backfilling(cursor)
-            && !has_counted
-            && !self.exclude_late_devices(target, cursor)?;
+        self.is_paused = self.is_backfilling(cursor) && !has_counted;
+        if self.is_paused
+            && self.supports_exclusions()
+            && let Some(state) = self.late_devices.search_waiting(target, cursor)?
+        {
+            self.record_exclusion(target, state);
+        }
         if !self.can_backfill(cursor) {
             self.finishing_since = None;
             self.burst_documents = 0;
@@ -259,33 +262,23 @@ impl SeriesWriter {
         Ok(has_counted)
     }
 
-    /// Stops counting the late readings of the devices whose rollups would pause the series of others.
-    /// Returns whether it found one.
-    fn exclude_late_devices(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
-        // The settings have rules once no member runs release 0.3.0, which has no exclusions.
-        let is_supported = self
-            .settings
+    /// The settings have rules once no member runs release 0.3.0, which has no exclusions.
+    fn supports_exclusions(&self) -> bool {
+        self.settings
             .as_ref()
-            .is_some_and(|settings| settings.rules.is_some());
-        let is_due = self
-            .last_search
-            .is_none_or(|(time, id)| id != cursor.last_id && time.elapsed() >= SEARCH_INTERVAL);
-        if !is_supported || !is_due {
-            return Ok(false);
-        }
-        self.last_search = Some((Instant::now(), cursor.last_id));
-        let Some(state) = target.series()?.exclude_late_devices()? else {
-            return Ok(false);
-        };
+            .is_some_and(|settings| settings.rules.is_some())
+    }
+
+    /// Takes a state in which the late readings of a further device are excluded.
+    fn record_exclusion(&mut self, target: &Target<'_>, state: State) {
         target.warn(
             "the late readings of a device would fill the disk with rollups, so they are no longer \
              counted; `menzil doctor` names the device",
         );
         self.state = Some(state);
-        self.last_search = None;
+        self.is_paused = false;
         self.budget.end_backfill();
         target.start_replication();
-        Ok(true)
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
@@ -322,7 +315,16 @@ impl SeriesWriter {
         if self.finishing_since.is_some() {
             self.burst_documents += rows.len() as u64;
         }
+        // The rows are stored, so the search must not fail the append. The next one repeats it.
+        let changed = if self.budget.has_share() && self.supports_exclusions() {
+            self.late_devices.observe(target, &rows, &state).ok()
+        } else {
+            None
+        };
         self.record_progress(target, state, &skipped);
+        if let Some(state) = changed.flatten() {
+            self.record_exclusion(target, state);
+        }
         Ok(())
     }
 

@@ -265,6 +265,9 @@ impl Writer {
                 "the collection lacks documents that were stored earlier: its database was \
                  restored, replaced or changed by ingest_url",
             );
+            if !target.ingest.store.is_sqlite() {
+                target.with_flaws(|flaws| flaws.lost_documents_at = Some(Instant::now()));
+            }
             self.last_settled_sequence = sink_cursor.sequence;
         }
 

@@ -7,7 +7,7 @@
 //! fix.
 
 use menzil_documents::series::topic_series_max;
-use menzil_ingest::flaws::{FlawCounter, Flaws, skips};
+use menzil_ingest::flaws::{FlawCounter, Flaws, RECENT_PERIOD, skips};
 use menzil_ingest::rules::Rules;
 use menzil_ingest::{Ingest, WithheldSeries};
 
@@ -24,6 +24,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
         let withheld = ingest.withheld_series(host.shard, &name);
         let name = name.as_str();
         let findings = [
+            lost_documents_finding(name, &flaws),
             payload_finding(name, &flaws),
             skip_finding(name, &flaws),
             clock_finding(name, &flaws),
@@ -42,6 +43,20 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
             report.add(host.audience(), finding);
         }
     }
+}
+
+fn lost_documents_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
+    if flaws.lost_documents_at?.elapsed() >= RECENT_PERIOD {
+        return None;
+    }
+    let text = format!(
+        "Collection {} lacks documents that PostgreSQL had committed, with their readings and alerts. \
+         The database was restored, failed over to a replica that was behind, or `ingest_url` changed.",
+        quoted(name)
+    );
+    let fix = "Recover the documents from the previous database, or publish their messages again. \
+               Synchronous replication in PostgreSQL prevents such a gap. This finding ends after an hour.";
+    Some(Finding::new(Kind::CollectionDamage, name, text, fix.to_owned()).serious_if(true))
 }
 
 fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
@@ -204,7 +219,7 @@ fn late_devices_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let named: Vec<_> = devices.iter().take(NAMED_MAX).map(quoted).collect();
     let text = format!(
         "The series of collection {} no longer count readings that are more than a day late from {}: \
-         {}. Their rollups were filling the disk, and would have paused the series of all devices. \
+         {}. Their rollups were filling the disk, and would have stopped the other devices. \
          Their documents are stored until the retention deletes them.",
         quoted(name),
         format_count(devices.len() as u64, "device"),

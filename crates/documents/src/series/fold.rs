@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::alerts::{Evaluator, Source};
 use super::arrivals::Arrival;
-use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
 use super::tables::{Entry, RollupRow, Tables};
+use super::{late_devices, readings, repeats};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -79,6 +79,9 @@ struct PendingSeries {
     field: String,
     /// The summaries of the series' quarter hours. There are none if all its readings are left out.
     summaries: Vec<Summary>,
+    /// The first reading, if it is excluded. It is counted if the series does not exist, because
+    /// alerts need one.
+    excluded_first: Option<Summary>,
     /// The last document that contributed a reading.
     arrival: Arrival,
     /// The length of the first document's topic, if `topic` adds a device to it.
@@ -185,10 +188,12 @@ impl Aggregator {
     /// Adds the readings of one document. They are first collected in `values`, because their time
     /// is known only after the whole document has been visited.
     pub(super) fn add(&mut self, row: &Row) {
-        let is_left_out = readings::is_left_out(row, &self.state);
-        if is_left_out && self.state.alerts().is_none() {
+        let is_repeat = repeats::is_marked(row, &self.state);
+        if is_repeat && self.state.alerts().is_none() {
             return;
         }
+        let is_excluded = !is_repeat && late_devices::is_excluded(row, &self.state);
+        let is_left_out = is_repeat || is_excluded;
         let time = self.collect_values(row);
         if !is_left_out
             && !self.values.is_empty()
@@ -196,7 +201,24 @@ impl Aggregator {
         {
             self.first_time = Some(time);
         }
+        if is_excluded {
+            self.keep_first_values(row, time);
+        }
         self.summarize_values(row, time, is_left_out);
+    }
+
+    /// Remembers the readings in `values` that are the first of their series.
+    fn keep_first_values(&mut self, row: &Row, time: i64) {
+        for &(position, value) in &self.values {
+            if let Some(pending) = self.series.get_mut(position)
+                && pending.summaries.is_empty()
+            {
+                let id = Arrival::from_row(row).id;
+                pending
+                    .excluded_first
+                    .get_or_insert(Summary::from_reading(Reading { value, time, id }));
+            }
+        }
     }
 
     /// Fills `values` from a document and adds the missing series. Returns the readings' time.
@@ -225,6 +247,7 @@ impl Aggregator {
                     topic: topic.to_owned(),
                     field: field.to_owned(),
                     summaries: Vec::with_capacity(1),
+                    excluded_first: None,
                     arrival: Arrival::default(),
                     gateway_bytes: (topic.len() > row.topic.len()).then_some(row.topic.len()),
                 });
@@ -283,7 +306,8 @@ impl Aggregator {
     }
 
     fn flush(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
-        let series = std::mem::take(&mut self.series);
+        let mut series = std::mem::take(&mut self.series);
+        begin_excluded_series(tables, &mut series, self.is_replay)?;
         self.topics = HashMap::new();
         self.flushed += std::mem::take(&mut self.buffered);
         let entries: Vec<_> = series.iter().filter_map(PendingSeries::entry).collect();
@@ -361,6 +385,36 @@ impl Aggregator {
         }
         Ok(())
     }
+}
+
+/// Counts the first reading of each missing series, although it is excluded.
+fn begin_excluded_series(
+    tables: &mut Tables<'_>,
+    series: &mut [PendingSeries],
+    is_replay: bool,
+) -> Result<(), Error> {
+    let names: Vec<_> = series
+        .iter()
+        .filter(|pending| pending.excluded_first.is_some())
+        .map(|pending| (pending.topic.as_str(), pending.field.as_str()))
+        .collect();
+    let mut numbers = tables.find_series(&names)?.into_iter();
+    for pending in series {
+        if let Some(first) = pending.excluded_first.take()
+            && numbers.next().flatten().is_none()
+        {
+            let later = std::mem::replace(&mut pending.summaries, vec![first]);
+            for summary in &later {
+                merge_or_insert(
+                    &mut pending.summaries,
+                    summary,
+                    Resolution::QuarterHour,
+                    is_replay,
+                );
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Stores the arrivals of the series whose readings are all left out. Takes the numbers of the other series,

@@ -98,18 +98,13 @@ pub(super) fn visit(
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let reader = DocumentReader::from_state(row, state);
-    if is_left_out(row, state) {
+    if repeats::is_marked(row, state) || late_devices::is_excluded(row, state) {
         return reader.scan(path_buffer, &mut |_, _| {}, None);
     }
     reader.scan(path_buffer, each, None)
 }
 
-/// Whether a document is a repeat or an excluded late one, whose readings series do not count.
-pub(super) fn is_left_out(row: &Row, state: &State) -> bool {
-    repeats::is_marked(row, state) || late_devices::is_excluded(row, state)
-}
-
-/// Like [`visit`], but includes the readings that are left out, which alerts need.
+/// Like [`visit`], but includes repeats and excluded late readings, which alerts need.
 pub(super) fn visit_all(
     row: &Row,
     state: &State,

@@ -67,6 +67,11 @@ impl DiskBudget {
         self.reused_bytes = self.reused_bytes.min(bytes);
     }
 
+    /// Whether the disk is so short that only a share applies.
+    pub(super) fn has_share(&self) -> bool {
+        self.used_share_bytes.is_some()
+    }
+
     fn reusable_bytes(&self) -> u64 {
         self.freed_bytes - self.reused_bytes
     }

@@ -255,3 +255,22 @@ def test_late_readings_of_one_device_do_not_pause_the_others(small_disk, until):
         until(lambda: "low_limit" not in findings(own))
         correct(own.api(), REBUILD)
         until(lambda: count(field="f1") == 2001 and "series_limit" not in findings(own), limit=120)
+
+
+def test_scattered_dates_are_excluded_before_a_pause_and_still_raise_alerts(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["disk_free_limit=200 MiB", "segment_bytes=1 MiB"])) as own:
+        own.start()
+        set_rule(own, device_field="id", alerts=[{"name": "warm", "field": "temp", "above": 8}])
+        until(lambda: "low_limit" in findings(own))
+        fields = {f"f{n}": n for n in range(5)}
+        send(own, one_each({"ts": int(time.time() * 1000), "id": "good", "temp": 4}))
+        backlog = ({"ts": START - n * HOUR // 4, "id": "van"} | fields for n in reversed(range(2500)))
+        send(own, one_each(*backlog, topic="site/a/van"))
+        send(own, one_each(*({"ts": START - n * DAY, "id": n % 40} | fields for n in range(5000))))
+        text = until(lambda: findings(own).get("series_limit"), limit=120)
+        assert "1 device: 'site/a/x'." in text
+
+        send(own, one_each({"ts": START, "id": "new", "temp": 15}))
+        excursions = until(lambda: own.api().get(f"{AT}/excursions")["excursions"], limit=60)
+        assert [one["topic"] for one in excursions] == ["site/a/x/new"]
