@@ -122,9 +122,17 @@ impl LargestQueues {
         largest
     }
 
-    /// Returns the queues and connections that use the most memory.
+    /// Returns the queues, sessions and connections that use the most memory.
     fn largest_in_memory(&self, node: &Node) -> Vec<(u64, String)> {
         let mut largest = self.by_memory.clone();
+        for shard in node.shards.all() {
+            let bytes = shard.offline_session_memory_bytes();
+            if bytes >= BACKLOG_BYTES_MIN {
+                insert_if_largest(&mut largest, bytes, || {
+                    format!("the offline MQTT sessions in {}", quoted(&shard.name))
+                });
+            }
+        }
         for connection in views::connections(node) {
             let handle = &connection.handle;
             let bytes = handle.assembling_bytes.load(Ordering::Relaxed)

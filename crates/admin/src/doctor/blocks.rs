@@ -120,7 +120,7 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     let object = if blocked.backlog.kind == BacklogKind::Retained {
         "retained messages".to_owned()
     } else if blocked.backlog.kind == BacklogKind::OfflineSessions {
-        "offline MQTT sessions".to_owned()
+        format!("offline MQTT sessions with {}", blocked.backlog.name)
     } else {
         text_of(blocked.backlog.name.as_bytes())
     };

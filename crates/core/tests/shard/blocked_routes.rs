@@ -25,11 +25,25 @@ fn flood(world: &mut World, publish: impl Fn(&mut World, &str) -> Vec<Seen>) {
     assert!(world.shard.has_blocks());
 }
 
-pub(crate) fn is_blocked(
+fn is_blocked(world: &mut World, exchange: &str, routing_key: &str, headers: &Table) -> bool {
+    meets_block(world, exchange, routing_key, headers, "x")
+}
+
+pub(crate) fn is_blocked_with(
+    world: &mut World,
+    exchange: &str,
+    routing_key: &str,
+    body: &str,
+) -> bool {
+    meets_block(world, exchange, routing_key, &Table::empty(), body)
+}
+
+fn meets_block(
     world: &mut World,
     exchange: &str,
     routing_key: &str,
     headers: &Table,
+    body: &str,
 ) -> bool {
     let properties = Properties {
         delivery_mode: Some(2),
@@ -43,7 +57,7 @@ pub(crate) fn is_blocked(
         routing_key: routing_key.as_bytes(),
         mandatory: false,
         properties: &encoded,
-        body: Body::Whole(b"x"),
+        body: Body::Whole(body.as_bytes()),
     };
     let block = world
         .shard

@@ -19,9 +19,18 @@ pub(super) enum BacklogId {
     /// All retained MQTT messages.
     #[default]
     Retained,
-    /// The group of offline MQTT sessions that are not tracked separately.
-    OfflineSessions,
+    /// The offline MQTT sessions that are not tracked separately.
+    OfflineSessions(Group),
     Queue(QueueId),
+}
+
+/// Offline sessions are grouped by the messages that they receive, so a session can be in both groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Group {
+    /// Messages with many recipients.
+    Broadcast,
+    /// All other messages.
+    Direct,
 }
 
 /// What a backlog belongs to.
@@ -33,7 +42,7 @@ pub enum BacklogKind {
     Stream,
     /// An MQTT session.
     Session,
-    /// Many small offline MQTT sessions, which have no name together.
+    /// Many small offline MQTT sessions. The name says which of their messages count.
     OfflineSessions,
     /// An MQTT shared subscription.
     SharedSubscription,
@@ -62,7 +71,12 @@ impl BacklogName {
         };
         let id = match id {
             BacklogId::Retained => return Some(named(BacklogKind::Retained, b"")),
-            BacklogId::OfflineSessions => return Some(named(BacklogKind::OfflineSessions, b"")),
+            BacklogId::OfflineSessions(Group::Broadcast) => {
+                return Some(named(BacklogKind::OfflineSessions, b"broadcasts"));
+            }
+            BacklogId::OfflineSessions(Group::Direct) => {
+                return Some(named(BacklogKind::OfflineSessions, b"direct messages"));
+            }
             BacklogId::Queue(id) => id,
         };
         if let Some(session) = queues.dormant(id) {
@@ -91,7 +105,9 @@ impl BacklogName {
             BacklogKind::SharedSubscription => "shared subscription",
             BacklogKind::Exchange => "exchange",
             BacklogKind::Collection => "collection",
-            BacklogKind::OfflineSessions => return "a group of offline MQTT sessions".to_owned(),
+            BacklogKind::OfflineSessions => {
+                return format!("a group of offline MQTT sessions with {}", self.name);
+            }
             BacklogKind::Retained => return "the store of retained MQTT messages".to_owned(),
         };
         format!("{noun} {}", quote(&self.name))

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use menzil_model::QueueId;
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement};
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Group, Measurement};
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
-use super::offline::{OfflineSessions, TRACKED_SESSIONS_MAX};
+use super::offline::{Members, OfflineSessions, TRACKED_SESSIONS_MAX};
 use super::pinned::Pinned;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
@@ -254,19 +254,16 @@ impl Blocks {
         self.tracked.get_mut(&id)?.block.as_deref_mut()
     }
 
-    /// Returns the backlog whose block applies to a queue. The lighter members of the group of offline
-    /// sessions are spared until its excess has reached the limit.
-    pub(super) fn backlog_of(&self, id: QueueId) -> BacklogId {
-        let group = BacklogId::OfflineSessions;
-        let is_blocked_member = self.own_excess(group).is_some_and(|excess| {
-            self.offline.is_heavy(id)
-                || (excess.exemption() == Exemption::Nobody && self.offline.contains(id))
-        });
-        if is_blocked_member {
-            group
-        } else {
-            BacklogId::Queue(id)
-        }
+    /// Returns the backlog whose block applies to a message of `bytes` for a queue.
+    pub(super) fn backlog_of(&self, queues: &QueueTable, id: QueueId, bytes: u64) -> BacklogId {
+        let applies = |group: &Group| {
+            self.block_of(BacklogId::OfflineSessions(*group)).is_some()
+                && self.offline.is_heavy(*group, id, bytes)
+                && !self.tracked.contains_key(&BacklogId::Queue(id))
+                && Measurement::of(queues, id).is_offline_session
+        };
+        let group = Group::ALL.into_iter().find(applies);
+        group.map_or(BacklogId::Queue(id), BacklogId::OfflineSessions)
     }
 
     /// Returns the excess of a blocked backlog, which includes that of its cause.
@@ -332,7 +329,7 @@ impl Blocks {
                 .map_or(1, |all| all.count_for(&measurement));
             let is_growing = self.track_queue(queues, id, measurement, bytes, sharing_count);
             growing_count += u64::from(is_growing);
-            excess_bytes = excess_bytes.max(self.excess_bytes(self.backlog_of(id)));
+            excess_bytes = excess_bytes.max(self.excess_bytes(self.backlog_of(queues, id, 0)));
         }
         if growing_count > 0 || is_over_quota {
             charged_bytes(bytes + growing_count * ENTRY_BYTES, excess_bytes)
@@ -384,7 +381,7 @@ impl Blocks {
     ) {
         let measurement = Measurement::of(queues, target);
         self.track_queue(queues, target, measurement, bytes, 1);
-        let target = self.backlog_of(target);
+        let target = self.backlog_of(queues, target, 0);
         let Some(block) = self.block_of(target) else {
             return;
         };
@@ -446,14 +443,14 @@ impl Blocks {
         }
     }
 
-    /// Whether a queue belongs to the group of offline sessions, as long as it is small.
+    /// Whether a queue belongs to a group of offline sessions, as long as it is small.
     pub(super) fn is_grouped(&self, id: QueueId, measurement: &Measurement) -> bool {
         measurement.is_offline_session
             && (self.tracked.len() >= TRACKED_SESSIONS_MAX || self.offline.contains(id))
             && !self.tracked.contains_key(&BacklogId::Queue(id))
     }
 
-    /// Like [`Self::track`], for a queue that may be a member of the group of offline sessions.
+    /// Like [`Self::track`], for a queue that may be a member of a group of offline sessions.
     fn track_queue(
         &mut self,
         queues: &QueueTable,
@@ -463,10 +460,12 @@ impl Blocks {
         sharing_count: u64,
     ) -> bool {
         if self.pressure.is_near_limit() && self.is_grouped(id, &measurement) {
-            let group = self.offline.measure();
-            if self.offline.try_add(id, &measurement, bytes, sharing_count) {
-                self.track(queues, BacklogId::OfflineSessions, group, bytes, 1);
-                return self.backlog_of(id) == BacklogId::OfflineSessions;
+            let group = Group::of_message(sharing_count);
+            let members = self.offline.get_mut(group);
+            let size = members.measure();
+            if members.try_add(id, &measurement, bytes, sharing_count) {
+                self.track(queues, BacklogId::OfflineSessions(group), size, bytes, 1);
+                return self.backlog_of(queues, id, 0) != BacklogId::Queue(id);
             }
         }
         self.offline.release(id);
@@ -525,8 +524,8 @@ impl Blocks {
     pub(super) fn forget(&mut self, id: BacklogId) {
         self.end_block(id);
         self.tracked.remove(&id);
-        if id == BacklogId::OfflineSessions {
-            self.offline = OfflineSessions::default();
+        if let BacklogId::OfflineSessions(group) = id {
+            *self.offline.get_mut(group) = Members::default();
         }
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! A tracked backlog takes several times the memory of an offline session, so a broadcast to a large
 //! fleet would raise the alarm that the tracking should prevent. Beyond [`TRACKED_SESSIONS_MAX`], a
-//! session therefore becomes a *member* of one group, which is tracked and blocked in its place.
+//! session therefore becomes a *member* of a [`Group`], which is tracked and blocked in its place.
 //!
-//! Invariant: `total` is the sum of the members' gains.
+//! Invariant: a group's `total` is the sum of its members' gains.
 
 use std::collections::BTreeMap;
 
 use menzil_model::QueueId;
 
-use super::backlog::{DORMANT_ENTRY_BYTES, ENTRY_BYTES, Measurement};
+use super::backlog::{DORMANT_ENTRY_BYTES, ENTRY_BYTES, Group, Measurement};
 use super::sharing::SHARED_ENTRY_BYTES;
 use crate::queue::QueueTable;
 
@@ -19,9 +19,16 @@ pub(super) const TRACKED_SESSIONS_MAX: usize = 1000;
 /// A session that takes more disk space by itself is tracked separately.
 const MEMBER_BYTES_MAX: u64 = 64 << 10;
 const MEMBERS_PER_SLICE: usize = 1000;
+const BROADCAST_RECIPIENTS_MIN: u64 = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct OfflineSessions {
+    broadcast: Members,
+    direct: Members,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Members {
     members: BTreeMap<QueueId, Member>,
     total: Gain,
 }
@@ -39,13 +46,69 @@ struct Member {
 /// The messages that members have received and still hold.
 #[derive(Clone, Copy, Debug, Default)]
 struct Gain {
-    bytes: u64,
     /// Their disk space. Each message is divided among its recipients.
     own_bytes: u64,
     count: u64,
 }
 
+impl Group {
+    pub(super) const ALL: [Self; 2] = [Self::Broadcast, Self::Direct];
+
+    pub(super) fn of_message(recipient_count: u64) -> Self {
+        if recipient_count >= BROADCAST_RECIPIENTS_MIN {
+            Self::Broadcast
+        } else {
+            Self::Direct
+        }
+    }
+}
+
 impl OfflineSessions {
+    pub(super) fn get(&self, group: Group) -> &Members {
+        match group {
+            Group::Broadcast => &self.broadcast,
+            Group::Direct => &self.direct,
+        }
+    }
+
+    pub(super) fn get_mut(&mut self, group: Group) -> &mut Members {
+        match group {
+            Group::Broadcast => &mut self.broadcast,
+            Group::Direct => &mut self.direct,
+        }
+    }
+
+    pub(super) fn contains(&self, id: QueueId) -> bool {
+        self.broadcast.members.contains_key(&id) || self.direct.members.contains_key(&id)
+    }
+
+    /// Ends the memberships of a session that is tracked separately from now on.
+    pub(super) fn release(&mut self, id: QueueId) {
+        self.broadcast.remove(id);
+        self.direct.remove(id);
+    }
+
+    /// Whether the block of a group applies to a message of `bytes` for an untracked offline session.
+    /// It does from half of the members' average. A direct message counts toward that, because ever
+    /// new sessions could otherwise take one each.
+    pub(super) fn is_heavy(&self, group: Group, id: QueueId, bytes: u64) -> bool {
+        let Members { members, total } = self.get(group);
+        let member_bytes = members.get(&id).map_or(0, |member| member.own_bytes.into());
+        let added_bytes = match group {
+            Group::Broadcast => 0,
+            Group::Direct => bytes + ENTRY_BYTES,
+        };
+        member_bytes + added_bytes > total.own_bytes / members.len().max(1) as u64 / 2
+    }
+
+    /// Reviews a slice of each group from `start`. Returns where the following slices begin.
+    pub(super) fn review(&mut self, queues: &QueueTable, start: QueueId) -> Option<QueueId> {
+        let next = Group::ALL.map(|group| self.get_mut(group).review(queues, start));
+        next.into_iter().flatten().min()
+    }
+}
+
+impl Members {
     /// Returns the size of the group.
     pub(super) fn measure(&self) -> Measurement {
         Measurement {
@@ -55,17 +118,6 @@ impl OfflineSessions {
             memory_bytes: self.total.count * DORMANT_ENTRY_BYTES,
             ..Measurement::default()
         }
-    }
-
-    pub(super) fn contains(&self, id: QueueId) -> bool {
-        self.members.contains_key(&id)
-    }
-
-    /// Whether a member has gained at least half of the average.
-    pub(super) fn is_heavy(&self, id: QueueId) -> bool {
-        self.members.get(&id).is_some_and(|member| {
-            member.gained_bytes >= self.total.bytes / self.members.len() as u64 / 2
-        })
     }
 
     /// Adds a message that `recipient_count` backlogs share to a session that is now of the size `held`.
@@ -100,7 +152,7 @@ impl OfflineSessions {
 
     /// Measures the next slice of members from `start`, and removes those that have lost their gain.
     /// Returns where the following slice begins.
-    pub(super) fn review(&mut self, queues: &QueueTable, start: QueueId) -> Option<QueueId> {
+    fn review(&mut self, queues: &QueueTable, start: QueueId) -> Option<QueueId> {
         let mut remaining = self.members.range_mut(start..);
         let mut emptied = Vec::new();
         for (id, member) in remaining.by_ref().take(MEMBERS_PER_SLICE) {
@@ -116,11 +168,6 @@ impl OfflineSessions {
             self.members.remove(&id);
         }
         next
-    }
-
-    /// Ends the membership of a session that is tracked separately from now on.
-    pub(super) fn release(&mut self, id: QueueId) {
-        self.remove(id);
     }
 
     fn remove(&mut self, id: QueueId) -> Option<Member> {
@@ -147,13 +194,11 @@ impl Member {
 
 impl Gain {
     fn add(&mut self, member: Member) {
-        self.bytes += member.gained_bytes;
         self.own_bytes += u64::from(member.own_bytes);
         self.count += u64::from(member.gained_count);
     }
 
     fn subtract(&mut self, member: Member) {
-        self.bytes -= member.gained_bytes;
         self.own_bytes -= u64::from(member.own_bytes);
         self.count -= u64::from(member.gained_count);
     }

@@ -69,8 +69,9 @@ impl PublishBlock {
 impl Shard {
     /// Returns the block that a message of `bytes` meets in a queue of any role.
     pub(crate) fn block_of_queue(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
+        let blocks = &self.monitoring.blocks;
         let block = self
-            .block_of_backlog(self.monitoring.blocks.backlog_of(id))
+            .block_of_backlog(blocks.backlog_of(&self.queues.by_id, id, bytes))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
         PublishBlock::stricter(self.block_of_bridge(id), block)
@@ -239,8 +240,8 @@ impl Shard {
         })
     }
 
-    /// An empty backlog has no weight, so ever new ones could fill the disk with one message each.
-    /// So could those at their length limit that hold much less than the message.
+    /// A backlog has no weight before it grows, so ever new ones could fill the disk with one message
+    /// each. So could those at their length limit that hold much less than the message.
     fn block_of_first_message(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let blocks = &self.monitoring.blocks;
         if blocks.blocked_count == 0 || id.is_backlog() {
@@ -250,9 +251,13 @@ impl Shard {
             .known
             .first_message_exemption(blocks.pressure.disk, bytes + ENTRY_BYTES)?;
         let measurement = Measurement::of(&self.queues.by_id, id);
-        let is_new = measurement.is_empty() && measurement.removed_count == 0;
-        let would_swell = measurement.is_at_limit && measurement.message_bytes < bytes / 2;
-        if measurement.has_consumer || !(is_new || would_swell) {
+        let is_small = measurement.is_empty() || measurement.message_bytes < bytes / 2;
+        let is_unused = measurement.removed_count == 0 && !measurement.has_reader;
+        let would_swell = is_small && (is_unused || measurement.is_at_limit);
+        let is_unmeasured_session = measurement.is_offline_session
+            && !measurement.is_at_limit
+            && !blocks.tracked.contains_key(&BacklogId::Queue(id));
+        if measurement.has_consumer || !(would_swell || is_unmeasured_session) {
             return None;
         }
         let name = BacklogName::of(&self.queues.by_id, BacklogId::Queue(id))?;

@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 
 use menzil_model::QueueId;
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, message_bytes};
+use super::backlog::{
+    BacklogId, BacklogKind, BacklogName, ENTRY_BYTES, Measurement, message_bytes,
+};
 use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, SizedBacklog};
@@ -35,12 +37,12 @@ pub struct BlockedBacklog {
 /// The progress and the result of one review of a shard's tracked backlogs.
 #[derive(Debug, Default)]
 pub struct BacklogReview {
-    /// The next member of the group of offline sessions. They come before the tracked backlogs.
+    /// The next member of the groups of offline sessions. They come before the tracked backlogs.
     next_member: u64,
     next: BacklogId,
     /// The number of blocked backlogs.
     pub blocked_count: u64,
-    /// The ten largest of them, in descending order.
+    /// The ten largest of them, in descending order. Groups of offline sessions come first.
     pub largest: Vec<BlockedBacklog>,
 }
 
@@ -203,7 +205,9 @@ impl Shard {
     fn update_tracked_backlog(&mut self, id: BacklogId) {
         let measurement = match id {
             BacklogId::Retained => Measurement::of_retained(&self.sessions),
-            BacklogId::OfflineSessions => self.monitoring.blocks.offline.measure(),
+            BacklogId::OfflineSessions(group) => {
+                self.monitoring.blocks.offline.get(group).measure()
+            }
             BacklogId::Queue(queue) => {
                 self.find_expired_keys(queue);
                 Measurement::of(&self.queues.by_id, queue)
@@ -336,6 +340,15 @@ impl Shard {
         let tracked = self.monitoring.blocks.tracked.get(&block.cause);
         let bytes = tracked.map_or(block.bytes, |cause| cause.growth.bytes(block.resource));
         let largest = &mut review.largest;
+        let is_group =
+            |blocked: &BlockedBacklog| blocked.backlog.kind == BacklogKind::OfflineSessions;
+        // Groups are reviewed first. One stands for the sessions that are blocked only together too.
+        if largest.first().is_some_and(is_group)
+            && tracked.is_some_and(|cause| cause.was_blocked_jointly)
+            && matches!(id, BacklogId::Queue(queue) if Measurement::of(&self.queues.by_id, queue).is_offline_session)
+        {
+            return;
+        }
         if largest
             .get(NAMED_MAX - 1)
             .is_none_or(|least| bytes > least.bytes)
@@ -349,7 +362,7 @@ impl Shard {
                 bytes,
                 holds_back_forwarded: matches!(id, BacklogId::Queue(queue) if self.holds_back_forwarded(queue)),
             });
-            largest.sort_by_key(|blocked| Reverse(blocked.bytes));
+            largest.sort_by_key(|blocked| Reverse((is_group(blocked), blocked.bytes)));
             largest.truncate(NAMED_MAX);
         }
     }

@@ -54,6 +54,17 @@ impl Shard {
         ))
     }
 
+    /// Returns the memory of the waiting messages of dormant sessions, among the [`QUEUES_PER_SCAN`]
+    /// slots from `start`. Returns `None` past the last slot.
+    #[doc(hidden)]
+    pub fn offline_session_memory_bytes(&self, start: usize) -> Option<u64> {
+        let queues = &self.queues.by_id;
+        let sessions = queues.dormant_in_slots(start, QUEUES_PER_SCAN);
+        let measurements = sessions.map(|session| Measurement::of(queues, session.id));
+        let offline = measurements.filter(|session| session.is_offline_session);
+        (start <= queues.slot_count()).then(|| offline.map(|session| session.memory_bytes).sum())
+    }
+
     /// Blocks a backlog for its disk space. The block ends like any other. Offline sessions that are too
     /// many to be tracked must grow first.
     #[doc(hidden)]

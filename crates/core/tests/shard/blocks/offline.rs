@@ -1,12 +1,11 @@
 //! Many offline MQTT sessions, which are blocked as one backlog.
 
-use menzil_model::Table;
-
 use super::{KIB, LOW_DISK, blocked, review, world_with};
-use crate::blocked_routes::is_blocked;
+use crate::blocked_routes::is_blocked_with;
 use crate::sessions::{Clients, clean, lasting};
 
-const GROUP: &str = "a group of offline MQTT sessions";
+const BROADCASTS: &str = "a group of offline MQTT sessions with broadcasts";
+const DIRECT: &str = "a group of offline MQTT sessions with direct messages";
 const PUBLISHER: u64 = 50;
 const SESSION_COUNT: u64 = 3000;
 
@@ -35,7 +34,7 @@ fn offline_fleet() -> Clients {
 }
 
 fn is_topic_blocked(clients: &mut Clients, topic: &str) -> bool {
-    is_blocked(&mut clients.world, "amq.topic", topic, &Table::empty())
+    is_blocked_with(&mut clients.world, "amq.topic", topic, "x")
 }
 
 #[test]
@@ -49,7 +48,10 @@ fn a_broadcast_is_blocked_without_a_block_for_each_session() {
     });
     assert!(matches!(count, Some(18..=24)), "{count:?}");
     assert!(review(&mut clients.world).blocked_count <= 1001);
-    assert!(blocked(&mut clients.world).contains(&GROUP.to_owned()));
+    assert_eq!(blocked(&mut clients.world), [BROADCASTS]);
+    for _ in 0..100 {
+        clients.publish(PUBLISHER, 1, "other", "x");
+    }
     assert!(is_topic_blocked(&mut clients, "2999"));
     assert!(!is_topic_blocked(&mut clients, "other"));
 
@@ -67,9 +69,14 @@ fn messages_for_single_sessions_block_the_group() {
         let bytes = if number < 1000 { 1 } else { KIB };
         clients.publish(PUBLISHER, 1, &number.to_string(), &"x".repeat(bytes));
     }
-    assert_eq!(blocked(&mut clients.world), [GROUP]);
+    assert_eq!(blocked(&mut clients.world), [DIRECT]);
     assert!(is_topic_blocked(&mut clients, "2999"));
     assert!(!is_topic_blocked(&mut clients, "0"));
+
+    for _ in 0..3 {
+        assert!(!is_topic_blocked(&mut clients, "other"));
+        clients.publish(PUBLISHER, 1, "other", "x");
+    }
 }
 
 #[test]
@@ -81,4 +88,24 @@ fn a_flood_into_one_member_blocks_only_that_session() {
     }
     assert_eq!(blocked(&mut clients.world), ["MQTT session '2999'"]);
     assert!(!is_topic_blocked(&mut clients, "2998"));
+}
+
+#[test]
+fn a_rollout_does_not_continue_to_the_sessions_that_it_has_not_reached() {
+    for bytes in [30 * KIB, 100 * KIB] {
+        let mut clients = offline_fleet();
+        clients.publish(PUBLISHER, 1, "all", "x");
+        let body = "x".repeat(bytes);
+        let sent_count = (1000..SESSION_COUNT).position(|number| {
+            let topic = number.to_string();
+            let is_blocked = is_blocked_with(&mut clients.world, "amq.topic", &topic, &body);
+            if !is_blocked {
+                clients.publish(PUBLISHER, 1, &topic, &body);
+                review(&mut clients.world);
+            }
+            is_blocked
+        });
+        assert!(sent_count.unwrap() * bytes < 3 << 20, "{sent_count:?}");
+        assert!(!is_topic_blocked(&mut clients, "other"));
+    }
 }

@@ -127,6 +127,14 @@ impl ShardDriver {
             .max_by_key(|(_, bytes)| *bytes)
     }
 
+    /// Returns the memory that the waiting messages of offline MQTT sessions take.
+    pub fn offline_session_memory_bytes(&self) -> u64 {
+        (0..)
+            .step_by(QUEUES_PER_SCAN)
+            .map_while(|start| self.inspect(|shard| shard.offline_session_memory_bytes(start)))
+            .sum()
+    }
+
     pub(crate) fn block_backlog(&self, queue: QueueId) {
         self.change_blocks(|shard| shard.block_backlog(queue));
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
-use menzil_core::{BacklogName, Pressure, Stage, Weights};
+use menzil_core::{BacklogKind, BacklogName, Pressure, Stage, Weights};
 
 use super::replica_disks;
 use crate::driver::Node;
@@ -224,7 +224,9 @@ fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<Bl
         );
     }
     for blocked in report.largest {
-        if period.logged.len() < LOGGED_MAX && !period.logged.contains(&blocked.cause) {
+        let is_group = blocked.cause.kind == BacklogKind::OfflineSessions;
+        if (is_group || period.logged.len() < LOGGED_MAX) && !period.logged.contains(&blocked.cause)
+        {
             log::warn(
                 "a backlog is using up the space: its publishers are blocked, all others continue",
                 &[
