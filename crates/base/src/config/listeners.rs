@@ -228,6 +228,8 @@ const OVERRIDABLE: &[&str] = &[
     "shared_subscriptions",
     "subscription_ids",
     "assigns_client_ids",
+    "assigned_id_prefix",
+    "user_as_client_id",
     "denied_before_5",
     "refused_before_5",
     "response_information",

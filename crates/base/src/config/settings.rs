@@ -301,6 +301,12 @@ declare_settings! {
     mqtt_subscription_ids: bool = true, Rule::Boolean;
     /// Whether a client that sends no client identifier is assigned one.
     mqtt_assigns_client_ids: bool = true, Rule::Boolean;
+    /// The start of each assigned client identifier.
+    mqtt_assigned_id_prefix: String = "auto-".to_owned(), Rule::Text;
+    /// If it is set, only client identifiers that begin with it are admitted.
+    mqtt_client_id_prefix: String = String::new(), Rule::Text, Reloadable;
+    /// Whether the user name in CONNECT replaces the client identifier, and is required.
+    mqtt_user_as_client_id: bool = false, Rule::Boolean;
     /// Maximum size of a CONNECT packet; `mqtt_packet_bytes_max` also applies.
     mqtt_connect_bytes_max: Size = Size::mib(1), Rule::Bytes(256, 256 * MIB);
     /// Maximum levels in a topic name or filter.
@@ -376,6 +382,8 @@ declare_settings! {
     stomp_implicit_connect: bool = false, Rule::Boolean;
     /// Whether a NACK without a `requeue` header requeues the message.
     stomp_nack_requeue: bool = true, Rule::Boolean;
+    /// Whether the `server` header names RabbitMQ too, by which some libraries choose their dialect.
+    stomp_names_rabbitmq: bool = false, Rule::Boolean;
     /// Whether CONNECTED omits the `server` header.
     stomp_hide_server: bool = false, Rule::Boolean;
     /// Maximum size of a STOMP frame.

@@ -57,6 +57,10 @@ pub struct MqttConfig {
     pub shared_available: bool,
     /// Whether the server assigns an identifier to a client that has none.
     pub assigns_client_ids: bool,
+    /// The start of an assigned identifier.
+    pub assigned_id_prefix: String,
+    /// Whether the user name replaces the client identifier.
+    pub uses_user_as_client_id: bool,
     /// The Response Information sent to clients that request it (§3.2.2.3.15).
     pub response_information: Option<String>,
     /// The Server Reference sent to clients that are redirected (§3.2.2.3.16).
@@ -115,6 +119,8 @@ impl Default for MqttConfig {
             subscription_ids_available: true,
             shared_available: true,
             assigns_client_ids: true,
+            assigned_id_prefix: "auto-".to_owned(),
+            uses_user_as_client_id: false,
             response_information: None,
             server_reference: None,
             reason_strings: true,

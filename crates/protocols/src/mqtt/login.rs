@@ -171,6 +171,18 @@ async fn check_credentials(
         });
     }
 
+    let reloadable = service.reloadable_settings();
+    if service.protocol != Protocol::Resp
+        && !login
+            .client_id
+            .starts_with(reloadable.client_id_prefix.as_bytes())
+    {
+        return Err(LoginRefusal {
+            reason: ReasonCode::NotAuthorized,
+            explanation: "the client identifier does not begin with mqtt_client_id_prefix",
+        });
+    }
+
     if service.certificate_login
         && let Some(certificate) = certificate
     {

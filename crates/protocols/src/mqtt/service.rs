@@ -78,6 +78,8 @@ pub(super) struct ReloadableSettings {
     /// Where anonymous clients may connect from.
     pub(super) anonymous: Anonymous,
     pub(super) unknown_user: UnknownUserPolicy,
+    /// The start that every client identifier must have.
+    pub(super) client_id_prefix: String,
     /// The rules that restrict access to topics, if there are any.
     pub(super) rules: Option<Arc<TopicRules>>,
     /// The reason code with which all clients are redirected, if `mqtt_redirect` is set.
@@ -263,6 +265,7 @@ impl ReloadableSettings {
     fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
         Self {
             anonymous: settings.mqtt_anonymous,
+            client_id_prefix: settings.mqtt_client_id_prefix.clone(),
             unknown_user: UnknownUserPolicy::from_settings(settings),
             rules,
             redirect: match settings.mqtt_redirect {
@@ -332,6 +335,8 @@ fn session_config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
         subscription_ids_available: settings.mqtt_subscription_ids,
         shared_available: settings.mqtt_shared_subscriptions,
         assigns_client_ids: settings.mqtt_assigns_client_ids,
+        assigned_id_prefix: settings.mqtt_assigned_id_prefix.clone(),
+        uses_user_as_client_id: settings.mqtt_user_as_client_id,
         response_information: non_empty(&settings.mqtt_response_information),
         server_reference: non_empty(&settings.mqtt_server_reference),
         optional_codes: settings.mqtt_optional_codes,

@@ -221,6 +221,12 @@ impl Connection {
         };
         let server = if settings.stomp_hide_server {
             None
+        } else if settings.stomp_names_rabbitmq && settings.product != "RabbitMQ" {
+            let product = &settings.product;
+            Some(format!(
+                "{product}/{version} (RabbitMQ/{})",
+                host::RABBITMQ_VERSION
+            ))
         } else {
             Some(format!("{}/{version}", settings.product))
         };

@@ -87,9 +87,9 @@ def test_a_port_alone_binds_every_address_and_a_quiet_log_still_reports_keys(her
 
 
 def test_a_refused_file_leaves_no_data_directory(here):
-    here.write("mosquitto.conf", "listener 0 127.0.0.1\nclientid_prefixes tenant\n")
+    here.write("mosquitto.conf", "listener 0 127.0.0.1\npsk_file keys\n")
     done = here.run("--config", "mosquitto.conf")
-    assert done.returncode == 2 and "mosquitto.conf:2: clientid_prefixes: this restricts access" in done.stderr
+    assert done.returncode == 2 and "mosquitto.conf:2: psk_file: this restricts access" in done.stderr
     assert not (here.path / "data").exists()
 
 

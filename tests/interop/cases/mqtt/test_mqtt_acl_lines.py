@@ -57,7 +57,7 @@ def test_a_line_that_would_be_misread_is_refused_and_changes_nothing(files, tmp_
         said = menzil.reload()
         assert "not reloaded" in said and "acl:3: " in said and advice in said, said
     (tmp_path / "acl").write_text("user ada\ntopic #\n")
-    for line, advice in ((f"ada:{HASH}", "already defined"), (f":{HASH}", "USER:HASH"), (f"a:b:{HASH}", "USER:HASH"),
+    for line, advice in ((f":{HASH}", "USER:HASH"), (f"a:b:{HASH}", "USER:HASH"),
                          ("bob:", "USER:HASH"), (f"bob:{HASH}\u00a0", "U+00A0"), (f"{'b' * 256}:{HASH}", "255 bytes")):
         (tmp_path / "passwords").write_text(f"ada:{HASH}\n{line}\n")
         said = menzil.reload()

@@ -51,6 +51,9 @@ pub(in crate::config) fn translate(
     }
     translate_limits(&mut file.global, &mut out)?;
     translate_storage(&mut file.global, &mut out)?;
+    if let Some(entry) = file.global.take("clientid_prefixes") {
+        out.set("mqtt_client_id_prefix", entry.value.as_str(), &entry)?;
+    }
     listeners::translate(&mut file, &mut out)?;
     for entry in file.global.into_values() {
         keys::report_untranslated(&entry, &mut out)?;

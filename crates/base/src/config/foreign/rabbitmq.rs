@@ -171,6 +171,7 @@ pub(in crate::config) fn translate(
     // These values reproduce the defaults of RabbitMQ's MQTT plugin.
     out.set_derived("mqtt_translation", "plain");
     out.set_derived("mqtt_anonymous_user", "guest");
+    out.set_derived("stomp_names_rabbitmq", true);
 
     let plugins_file = environment
         .get("RABBITMQ_ENABLED_PLUGINS_FILE")

@@ -282,7 +282,7 @@ fn keys_without_effect_are_reported_once() {
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
-            "f:2: log_dest has no effect: Menzil writes one log, to standard error",
+            "f:2: log_dest has no effect: Menzil writes one log in its own format, to standard error and to a file",
             "f:5: local_username has no effect: only its topic lines restrict a bridge",
         ]
     );
@@ -295,10 +295,8 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "auth_backends.1 = amqp",
         "http_dispatch.auth_backends.1 = amqp",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
-        "clientid_prefixes a",
         "psk_file a",
-        "use_username_as_clientid true",
-        "bind_interface eth0",
+        "websockets_origin https://a.example",
     ] {
         let error = load(&[("f", &format!("# comment\n{line}"))], "").unwrap_err();
         assert!(

@@ -97,6 +97,18 @@ impl Inbound {
             return;
         };
         self.client_id = client_id;
+        if self.config.uses_user_as_client_id {
+            let is_text = |user: &&[u8]| !user.is_empty() && str::from_utf8(user).is_ok();
+            let Some(user) = connect.user_name.filter(is_text) else {
+                self.refuse(
+                    ReasonCode::NotAuthorized,
+                    "CONNECT: a user name is needed",
+                    out,
+                );
+                return;
+            };
+            self.client_id = Bytes::copy_from_slice(user);
+        }
         if let Some(will) = &connect.will
             && let Err(fault) = self.check_will(will)
         {
@@ -150,7 +162,8 @@ impl Inbound {
             Version::V5 => true,
         };
         let is_assigned = may_be_empty && self.config.assigns_client_ids;
-        is_assigned.then(|| Bytes::from(format!("auto-{:032x}", entropy())))
+        let prefix = &self.config.assigned_id_prefix;
+        is_assigned.then(|| Bytes::from(format!("{prefix}{:032x}", entropy())))
     }
 
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {

@@ -1,7 +1,6 @@
 //! The users of mosquitto's password files and dynamic security files.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use menzil_base::config::Settings;
 use menzil_base::dynamic_security::DynamicSecurity;
@@ -89,7 +88,7 @@ pub(super) fn read(
 
 fn already_defined(name: &str) -> String {
     format!(
-        "the user {name:?} is already defined in this file or in the settings: remove one \
+        "the user {name:?} is already defined in the settings: remove one \
          definition"
     )
 }
@@ -127,14 +126,18 @@ fn add_line(
         location.warn(message, &[("character", &character)]);
     }
 
-    match logins.entry(name.into()) {
-        Entry::Vacant(entry) if !node_settings.users.contains_key(name) => {
-            entry.insert(FileLogin {
-                password: Some(hash),
-                ..FileLogin::default()
-            });
-            Ok(())
-        }
-        Entry::Vacant(_) | Entry::Occupied(_) => Err(already_defined(name)),
+    if node_settings.users.contains_key(name) {
+        return Err(already_defined(name));
     }
+    let login = FileLogin {
+        password: Some(hash),
+        ..FileLogin::default()
+    };
+    if logins.insert(name.into(), login).is_some() {
+        location.warn(
+            "the user has an earlier line too, which is ignored: remove it",
+            &[],
+        );
+    }
+    Ok(())
 }

@@ -26,8 +26,9 @@ use crate::config::{ConfigError, MQTT_VERSIONS};
 const DEFAULT_PORT: u16 = 1883;
 
 /// The options that the listeners share unless `per_listener_settings` is true.
-const SHARED_OPTIONS: [&str; 5] = [
+const SHARED_OPTIONS: [&str; 6] = [
     "allow_anonymous",
+    "auto_id_prefix",
     "allow_zero_length_clientid",
     "password_file",
     "acl_file",
@@ -223,6 +224,7 @@ impl Listener {
         options.insert("anonymous".into(), anonymous.into());
         options.insert("unverified_users".into(), accepts_unverified_users.into());
 
+        take_client_id_options(entries, &mut options)?;
         take_limits(entries, &mut options, out)?;
         let connections_max = take_connections_max(entries, out)?;
         Ok(Some(Self {
@@ -368,6 +370,7 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         Some(entry) => return Err(entry.invalid_value_error("ipv4 or ipv6")),
     };
     let bind_address = entries.take("bind_address");
+    let interface = entries.take("bind_interface");
     let listener = entries.take("listener").or_else(|| entries.take("port"));
     let Some(entry) = listener.as_ref().or(bind_address.as_ref()) else {
         return Ok(None);
@@ -385,23 +388,66 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         .map(Entry::first_word)
         .or_else(|| entry.value.split_whitespace().nth(1))
         .filter(|host| !host.starts_with('#'));
+    let is_wanted = |address: &SocketAddr| {
+        if address.is_ipv4() {
+            allows_ipv4
+        } else {
+            allows_ipv6
+        }
+    };
+    if let Some(interface) = &interface {
+        let of_host = host.map(|host| resolve(host, port, is_wanted));
+        return interface_addresses(interface, port, |address| {
+            is_wanted(address)
+                && of_host
+                    .as_deref()
+                    .is_none_or(|list| includes(list, address))
+        })
+        .map(Some);
+    }
     // The host `*` means all addresses, and `*6` means all IPv6 addresses.
     let address = match host {
         None if allows_ipv4 && allows_ipv6 => format!("*:{port}"),
         None if allows_ipv4 => format!("0.0.0.0:{port}"),
         None | Some("::" | "::0") => format!("*6:{port}"),
-        Some(host) => resolve(host, port, |address| {
-            if address.is_ipv4() {
-                allows_ipv4
-            } else {
-                allows_ipv6
-            }
-        }),
+        Some(host) => resolve(host, port, is_wanted),
     };
     if address.is_empty() {
         return Err(entry.invalid_value_error("a port and an address or host name of this machine"));
     }
     Ok(Some(address))
+}
+
+/// Whether a result of [`resolve`] has the address, or all addresses of its kind.
+fn includes(list: &str, address: &SocketAddr) -> bool {
+    let mut listed = list
+        .split(',')
+        .filter_map(|text| text.parse::<SocketAddr>().ok());
+    listed.any(|own| {
+        own == *address || (own.ip().is_unspecified() && own.is_ipv4() == address.is_ipv4())
+    })
+}
+
+/// Returns the addresses of the interface that `entry` names, separated by commas.
+fn interface_addresses(
+    entry: &Entry,
+    port: u16,
+    is_wanted: impl Fn(&SocketAddr) -> bool,
+) -> Result<String, ConfigError> {
+    let interfaces = if_addrs::get_if_addrs().map_err(|error| entry.error(error))?;
+    let addresses: Vec<_> = interfaces
+        .iter()
+        .filter(|interface| interface.name == entry.first_word() && !interface.is_link_local())
+        .map(|interface| SocketAddr::new(interface.ip(), port))
+        .filter(is_wanted)
+        .map(|address| address.to_string())
+        .collect();
+    if addresses.is_empty() {
+        return Err(
+            entry.invalid_value_error("a network interface that has the listener's address")
+        );
+    }
+    Ok(addresses.join(","))
 }
 
 /// Returns the addresses of `host` that `is_wanted` accepts, separated by commas. As in mosquitto,
@@ -420,16 +466,37 @@ fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> St
     addresses.join(",")
 }
 
-fn take_limits(
-    entries: &mut Entries,
-    options: &mut Table,
-    out: &mut Translation,
-) -> Result<(), ConfigError> {
+/// Call it after the options for certificate logins are in `options`.
+fn take_client_id_options(entries: &mut Entries, options: &mut Table) -> Result<(), ConfigError> {
     let assigns_client_ids = entries.take_boolean("allow_zero_length_clientid")?;
     options.insert(
         "assigns_client_ids".into(),
         assigns_client_ids.unwrap_or(true).into(),
     );
+    let prefix = entries.take("auto_id_prefix");
+    let prefix = entries.take("listener_auto_id_prefix").or(prefix);
+    let prefix = prefix.as_ref().map_or("auto-", Entry::first_word);
+    options.insert("assigned_id_prefix".into(), prefix.into());
+
+    let mut uses_user = false;
+    if let Some(entry) = entries.take("use_username_as_clientid") {
+        uses_user = entry.parse_boolean()?;
+        if uses_user && options.get("certificate_login") == Some(&true.into()) {
+            return Err(entry.unsupported_restriction_error(
+                "it takes no client identifier from a certificate; remove the key, and set \
+                 MENZIL_TLS_CLIENT_ID_FROM to require a matching one",
+            ));
+        }
+    }
+    options.insert("user_as_client_id".into(), uses_user.into());
+    Ok(())
+}
+
+fn take_limits(
+    entries: &mut Entries,
+    options: &mut Table,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     for (keys, name, default) in [
         (["max_qos", "maximum_qos"].as_slice(), "qos_max", 2),
         (["max_topic_alias"].as_slice(), "topic_alias_max", 10),

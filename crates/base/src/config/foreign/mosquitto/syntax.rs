@@ -80,6 +80,15 @@ fn loads_built_in_plugin(entry: &Entry) -> bool {
         .any(|name| entry.value.contains(&format!("_{name}.")))
 }
 
+/// Translates `log_dest file PATH`. A device such as /dev/stdout stands for the console.
+fn set_log_file(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+    let path = entry.value.trim_start_matches("file").trim_ascii();
+    if path.starts_with("/dev/") {
+        return Ok(());
+    }
+    out.set("log_file", path, entry)
+}
+
 impl File {
     /// Adds an entry to the section that it belongs to.
     fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
@@ -116,6 +125,7 @@ impl File {
             }
             ("log_type", _) => out.report_ignored(&entry, "set MENZIL_LOG_LEVEL to log less"),
             ("log_dest", _) if entry.first_word() == "stderr" => {}
+            ("log_dest", _) if entry.first_word() == "file" => set_log_file(&entry, out)?,
             ("plugin" | "global_plugin" | "auth_plugin", _)
                 if entry.value.contains("dynamic_security.") =>
             {

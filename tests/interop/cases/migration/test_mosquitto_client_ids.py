@@ -1,0 +1,56 @@
+"""The keys of mosquitto.conf for client identifiers, interfaces and the log file."""
+
+import base64
+import hashlib
+
+import rawmqtt
+from test_foreign_config import here  # noqa: F401
+
+ANONYMOUS = "allow_anonymous true\nlistener 0 127.0.0.1\n"
+
+
+def connect(port, client_id, **login):
+    """Returns whether a session was present, and the return code."""
+    client = rawmqtt.Client("127.0.0.1", port)
+    client.send_connect(client_id, **login)
+    return tuple(client.connack()[:2])
+
+
+def hashed(password):
+    salt = b"twelve bytes"
+    parts = salt, hashlib.sha512(password + salt).digest()
+    return "$6$" + "$".join(base64.b64encode(part).decode() for part in parts)
+
+
+def test_only_identifiers_with_the_prefix_are_admitted(here):
+    here.write("mosquitto.conf", "clientid_prefixes t-\nauto_id_prefix t-\n" + ANONYMOUS)
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert [connect(ports["mqtt"], name)[1] for name in ("t-1", "", "x-t-1")] == [0, 0, 5]
+
+
+def test_the_user_name_replaces_the_identifier(here):
+    here.write("mosquitto.conf", ANONYMOUS + "use_username_as_clientid true\n")
+    with here.server("--config", "mosquitto.conf") as ports:
+        port = ports["mqtt"]
+        assert connect(port, "a")[1] == 5
+        logins = ("a", "ada"), ("b", "ada"), ("a", "bob")
+        assert [connect(port, name, user=user, clean=False) for name, user in logins] == [(0, 0), (1, 0), (0, 0)]
+
+
+def test_the_last_password_of_a_user_applies(here):
+    here.write("mosquitto.conf", "listener 0 127.0.0.1\npassword_file passwords\n")
+    here.write("passwords", "".join(f"ada:{hashed(password)}\n" for password in (b"old", b"new")))
+    with here.server("--config", "mosquitto.conf") as ports:
+        codes = [connect(ports["mqtt"], "a", user="ada", password=password)[1] for password in ("old", "new")]
+    assert codes[0] != 0 and codes[1] == 0
+    assert "has an earlier line too" in here.log()
+
+
+def test_a_listener_binds_an_interface_and_the_log_goes_to_a_file(here):
+    here.write("mosquitto.conf", "allow_anonymous true\nlog_dest file broker.log\nlistener 0 0.0.0.0\nbind_interface lo\n")
+    assert 'mqtt = "127.0.0.1:0"' in here.run("--config", "mosquitto.conf", "--print-config").stdout
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert connect(ports["mqtt"], "a")[1] == 0
+    assert (here.path / "broker.log").read_text()
+    here.write("mosquitto.conf", "listener 0\nbind_interface missing0\n")
+    assert "bind_interface" in here.run("--config", "mosquitto.conf").stderr
