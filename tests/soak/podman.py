@@ -20,6 +20,7 @@ import install
 from support import polling
 
 IMAGE = "localhost/menzil:latest"
+DROP_IN_IMAGE = "localhost/menzil:drop-in"
 WAIT_SECONDS = 300
 NAME_SERVER = "10.53.0.1"
 CLONE_NEWNET = 0x40000000
@@ -127,6 +128,24 @@ class Podman:
         subprocess.run(["strip", "-o", binary, os.environ["MENZIL_BINARY"]], check=True)
         self.run(install.ROOT / "packaging" / "build-image", "--binary", binary, "--arch", arch, "--tag", tag, *options)
         return tag
+
+    def build_drop_in(self) -> str:
+        """Builds the drop-in image of MENZIL_BINARY, and returns its tag.
+
+        The build installs packages, so it runs in the machine's network, with a storage of its own."""
+        arch = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+        folder = self.folder / "drop-in"
+        folder.mkdir()
+        (folder / "storage.conf").write_text(STORAGE_CONF.format(folder=folder))
+        subprocess.run(["strip", "-o", folder / "menzil", os.environ["MENZIL_BINARY"]], check=True)
+        variables = {"CONTAINERS_STORAGE_CONF": str(folder / "storage.conf"), "IMAGE_BASE": "debootstrap"}
+        subprocess.run(
+            ["unshare", "--mount", "sh", "-ec", 'mount -t tmpfs run /run; mount -t tmpfs shm /dev/shm; exec "$@"', "sh",
+             install.ROOT / "packaging" / "build-image", "--binary", folder / "menzil", "--arch", arch,
+             "--variant", "drop-in", "--tag", DROP_IN_IMAGE, "--output", folder / "image.tar"],
+            env=self.environment | variables, check=True)
+        self("load", "-i", folder / "image.tar")
+        return DROP_IN_IMAGE
 
     def inspect(self, name: str) -> Any:
         return json.loads(self("inspect", name))[0]

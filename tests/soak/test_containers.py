@@ -71,6 +71,7 @@ def stored(podman, **where):
 
 def test_the_scripts_pass_shellcheck():
     scripts = [PACKAGING / name for name in ("build-image", "image/base", "image/mosquitto_passwd")]
+    scripts += (PACKAGING / "image" / "drop-in").iterdir()
     subprocess.run([install.conda("shellcheck", "0.11.0") / "bin" / "shellcheck", *scripts], check=True)
 
 

@@ -19,6 +19,13 @@ const DEFAULT_DATA_DIR: &str = "./data";
 const PACKAGE_DATA_DIR: &str = "/var/lib/menzil";
 /// The symbolic link to the control socket that the Debian package's service creates.
 const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
+/// Where the container image stores data on the volumes of other brokers. A second container can
+/// share such a volume, but not the link to the control socket.
+const VOLUME_DATA_DIRS: [&str; 3] = [
+    "/var/lib/rabbitmq/mnesia/menzil",
+    "/var/lib/rabbitmq/menzil",
+    "/mosquitto/data/menzil",
+];
 /// `menzil demo` keeps its data in `data`, in a temporary directory with this prefix.
 const DEMO_PREFIX: &str = "menzil-demo-";
 
@@ -111,7 +118,11 @@ pub(super) fn default_data_directories() -> impl Iterator<Item = PathBuf> {
         socket_directory(Path::new(PACKAGE_LINK)).filter(|dir| dir != Path::new(PACKAGE_DATA_DIR)),
         Some(PACKAGE_DATA_DIR.into()),
     ];
-    directories.into_iter().flatten()
+    let on_volumes = VOLUME_DATA_DIRS.into_iter().map(PathBuf::from);
+    directories
+        .into_iter()
+        .flatten()
+        .chain(on_volumes.filter(|dir| dir.exists()))
 }
 
 /// The data directory of this user's running `menzil demo`.

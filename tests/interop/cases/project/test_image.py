@@ -57,7 +57,7 @@ def test_mosquitto_passwd(container, file):
     one.run("mosquitto_passwd", "-b", path, "ada", "new one")
     before = one.run("cat", path)
     assert [line.split(":")[0] for line in before.splitlines()] == ["ad.", "ada"]
-    for words in ["-U", path], ["-cb", path, "a:b", "secret"], ["-cb", path, "bob", ""], ["-cD", path, "ada"]:
+    for words in ["-cU", path], ["-cb", path, "a:b", "secret"], ["-cb", path, "bob", ""], ["-cD", path, "ada"]:
         one.run("sh", "-c", '! mosquitto_passwd "$@"', "sh", *words)
     assert one.run("cat", path) == before
     one.run("mosquitto_passwd", "-D", path, "ad.")
@@ -65,6 +65,38 @@ def test_mosquitto_passwd(container, file):
     one.start()
     for password, reason in ("new one", "for MQTT only"), ("old", "wrong password"):
         assert reason in one.exec("rabbitmqctl", "authenticate_user", "ada", password, code=65)
+
+
+def test_mosquitto_passwd_hashes_the_plain_passwords_of_a_file(container, file):
+    path = "/mosquitto/config/passwords"
+    one = container({"/mosquitto/config/mosquitto.conf": file(f"listener 1883\npassword_file {path}\n")})
+    one.run("sh", "-c", f"cat >{path}", input="ada:first\nbob:\n")
+    assert "password is empty" in one.run("mosquitto_passwd", "-U", path, code=2)
+    assert one.run("cat", path) == "ada:first\nbob:\n"
+    one.run("sh", "-c", f"cat >{path}", input="# note: kept\r\nada:with: colon\r\nbob:second")
+    one.run("mosquitto_passwd", "-U", path)
+    hashed = one.run("cat", path)
+    one.run("mosquitto_passwd", "-U", path)
+    assert one.run("cat", path) == hashed and hashed.startswith("# note: kept\nada:$argon2id")
+    one.start()
+    for user, password in ("ada", "with: colon"), ("bob", "second"):
+        assert "for MQTT only" in one.exec("rabbitmqctl", "authenticate_user", user, password, code=65)
+
+
+@pytest.mark.parametrize("path", ["/docker-entrypoint.sh", "/usr/local/bin/docker-entrypoint.sh"])
+def test_a_script_in_place_of_the_entrypoint_runs_once(container, file, path):
+    script = file("echo preparing >&2\nexec /usr/sbin/mosquitto -c /mosquitto-no-auth.conf\n")
+    one = container({path: script})
+    one.start("sh", path, entrypoint=False)
+    assert one.logged().count("preparing") == 1
+
+
+def test_a_second_container_finds_the_server_on_a_shared_volume(container, volume):
+    shared = {"/var/lib/rabbitmq": volume()}
+    broker = container(shared)
+    broker.start()
+    container(shared).exec("rabbitmqctl", "add_vhost", "shop")
+    assert "shop" in broker.exec("rabbitmqctl", "list_vhosts")
 
 
 def test_commands_of_menzil_and_other_programs(container):
@@ -75,7 +107,7 @@ def test_commands_of_menzil_and_other_programs(container):
     assert one.run("bash", input="echo $((1 + 1))") == "2\n"
     assert "unrecognized subcommand" in one.run("sever", code=2)
     for name in ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-streams",
-                 "rabbitmq-upgrade"):
+                 "rabbitmq-upgrade", "rabbitmqadmin"):
         assert one.run("readlink", "-f", f"/usr/local/bin/{name}") == "/usr/local/bin/menzil\n"
 
 
