@@ -179,6 +179,7 @@ differential: build ## Compare the answers with those of RabbitMQ and mosquitto
 	BIN=$(BIN) scripts/differential
 	tests/differential/mqtt/differential --binary $(BIN)
 	tests/differential/stomp/differential --binary $(BIN)
+	tests/differential/fields/compare --binary $(BIN)
 
 ## Benchmarks
 

@@ -28,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Not target/, whose binary the other tests are using.
 BUILD = os.environ | {"CARGO_TARGET_DIR": str(ROOT / "target" / "install")}
 NAMES = ["mosquitto", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-server",
-         "rabbitmq-streams", "rabbitmq-upgrade", "rabbitmqctl"]
+         "rabbitmq-streams", "rabbitmq-upgrade", "rabbitmqadmin", "rabbitmqctl"]
 
 
 @pytest.fixture(autouse=True)

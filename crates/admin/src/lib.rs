@@ -19,6 +19,7 @@ mod links;
 pub mod message_lines;
 mod metrics;
 mod policies;
+mod queue_storage;
 pub mod salvage;
 pub mod standby;
 mod stats;

@@ -14,6 +14,7 @@ mod links;
 mod page;
 mod process;
 mod queues;
+mod stored;
 mod streams;
 mod traffic;
 mod vhosts;

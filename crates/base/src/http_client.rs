@@ -105,6 +105,17 @@ impl HttpClient {
         body_of_success(self.send(request).await?)
     }
 
+    /// Sends a GET, and returns where the response redirects to, if it does.
+    pub async fn redirect_target(&self, url: &Uri) -> Result<Option<String>, RequestError> {
+        let response = self.send(get_request(url)?).await?;
+        match response.headers().get(LOCATION) {
+            Some(location) if response.status().is_redirection() => {
+                Ok(Some(location.to_str()?.to_owned()))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+
     /// Posts a JSON document, and returns the body of a successful response.
     pub async fn post_json(&self, url: &Uri, json: String) -> Result<Bytes, RequestError> {
         let request = post_request(url, "application/json", json)?;

@@ -137,7 +137,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Handles a request's failure to find an object.
-pub(crate) trait NotFoundExt<T>: Sized {
+pub trait NotFoundExt<T>: Sized {
     /// Turns the error for a missing object into `None`.
     fn optional(self) -> Result<Option<T>, Error>;
 

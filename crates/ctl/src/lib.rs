@@ -44,6 +44,7 @@ pub use self::{
     audit::Audit,
     client::{AmqpTarget, Endpoint, ProbeError, set_settings_reader},
     commands::messages::Messages,
+    error::NotFoundExt,
     importer::{ImportBatch, ImportOutcome, Importer},
 };
 

@@ -50,6 +50,8 @@ enum Formatter {
     Json,
     Csv,
     PrettyTable,
+    /// rabbitmqadmin's format for shell scripts: the first column of all rows, on one line.
+    Bash,
 }
 
 impl Output {
@@ -113,7 +115,7 @@ impl Output {
         match self.formatter {
             Formatter::Json => writeln!(io::stdout(), "{object}"),
             Formatter::Csv => Ok(print_csv(None, &[cells])?),
-            Formatter::Table | Formatter::PrettyTable => {
+            Formatter::Table | Formatter::PrettyTable | Formatter::Bash => {
                 let row = join(
                     cells
                         .iter()
@@ -171,6 +173,13 @@ impl Output {
                 // A closed pipe is not an error.
                 let _ = print_csv(has_header.then_some(columns), rows);
                 return;
+            }
+            Formatter::Bash => {
+                let names = rows.iter().filter_map(|row| row.first());
+                vec![join(
+                    names.map(|name| escape_controls(&value_text(name))),
+                    " ",
+                )]
             }
             // All columns are aligned left.
             Formatter::PrettyTable => {

@@ -4,6 +4,7 @@ mod daemon;
 mod launcher;
 mod mosquitto;
 mod plugins;
+mod rabbitmqadmin;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -22,13 +23,14 @@ pub(crate) fn run() -> Option<Result<(), Failure>> {
     let mut words = std::env::args_os();
     let program = words.next()?;
     let name = Path::new(&program).file_name()?.to_str()?;
-    let words = words.collect();
+    let words: Vec<_> = words.collect();
     Some(match name {
         "rabbitmqctl"
         | "rabbitmq-diagnostics"
         | "rabbitmq-queues"
         | "rabbitmq-streams"
         | "rabbitmq-upgrade" => rabbitmqctl(name, words),
+        "rabbitmqadmin" => rabbitmqadmin(name, &words),
         "rabbitmq-plugins" => plugins::run(&parse_tool(name, words)),
         "rabbitmq-server" => rabbitmq_server(name, words),
         "mosquitto" => mosquitto::run(),
@@ -50,10 +52,16 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
         return Ok(());
     }
     // Expand two short flags of rabbitmqctl that `menzil ctl` uses for the port and the user.
+    // Beside a password, which rabbitmqctl does not take, they keep that meaning.
+    let is_password = |word: &OsString| word.as_encoded_bytes().starts_with(b"--password");
+    let has_password = words.iter().any(is_password);
     for (verb, short, long) in [
         ("wait", "-P", "--pid"),
         ("delete_queue", "-u", "--if-unused"),
     ] {
+        if has_password {
+            break;
+        }
         let after_verb = words.iter_mut().skip_while(|word| **word != verb);
         for word in after_verb.filter(|word| **word == short) {
             *word = long.into();
@@ -62,6 +70,18 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
     let first_argument_index = 0;
     ctl::translate_help(&mut words, first_argument_index);
     let Rabbitmqctl { arguments } = parse_tool(name, words);
+    ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
+}
+
+fn rabbitmqadmin(name: &str, words: &[OsString]) -> Result<(), Failure> {
+    if words == ["--version"] {
+        print(&format!("rabbitmqadmin {RABBITMQ_VERSION}\n"));
+        return Ok(());
+    }
+    let texts: Option<Vec<_>> = words.iter().map(|word| word.to_str()).collect();
+    let texts = texts.ok_or_else(|| Failure::usage("the arguments must be UTF-8"))?;
+    let words = rabbitmqadmin::translate(texts.into_iter().map(str::to_owned));
+    let Rabbitmqctl { arguments } = parse_tool(name, words.into_iter().map(Into::into).collect());
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }
 

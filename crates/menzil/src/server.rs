@@ -43,6 +43,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
     }
 
     let data_dir = settings.data_dir.clone();
+    let pid_file = settings.pid_file.clone();
     let print_standby_line = |metrics: Option<SocketAddr>| {
         let metrics = metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
         let version = env!("CARGO_PKG_VERSION");
@@ -59,7 +60,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         started => started.map_err(Failure::new)?,
     };
 
-    let _pid_file = launcher.write_pid_file();
+    let _pid_file = launcher.write_pid_file(&pid_file);
     let on_ready = |ready: &Ready| {
         launcher.print_ready_line();
         print_ready_line(ready);

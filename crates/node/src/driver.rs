@@ -27,6 +27,7 @@ pub mod move_state;
 pub mod outbound;
 pub(crate) mod pause;
 pub mod recovery;
+pub mod reloads;
 pub mod shard_driver;
 pub(crate) mod shards;
 mod websocket;
@@ -95,6 +96,7 @@ pub struct Node {
     pub clock: Clock,
     /// Notified to request a graceful shutdown, as SIGTERM does.
     pub stop_requested: Notify,
+    pub reloads: reloads::Reloads,
     pub maintenance: crate::connections::maintenance::Maintenance,
     /// Limits the log lines about AMQP clients that are refused a virtual host or an object.
     pub refusal_log_limiter: menzil_base::rate_limit::RateLimiter,

@@ -142,6 +142,7 @@ impl Startup {
             cluster,
             clock,
             stop_requested: tokio::sync::Notify::new(),
+            reloads: crate::driver::reloads::Reloads::default(),
             refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
             maintenance: crate::connections::maintenance::Maintenance::new(settings.mqtt_redirect),
             catalog: Arc::clone(&users.catalog),

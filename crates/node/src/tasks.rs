@@ -81,6 +81,18 @@ fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     if node.settings.mqtt_presence {
         tasks.spawn(presence_loop(Arc::clone(node), Arc::clone(&shard)));
     }
+    // The log covers all virtual hosts, so only the one of the main MQTT listener gets it.
+    let mqtt_vhost = match node.settings.mqtt_virtual_host.as_str() {
+        "" => node.settings.virtual_hosts.first().map(String::as_str),
+        name => Some(name),
+    };
+    if node.settings.log_mqtt_topics && mqtt_vhost.map(str::as_bytes) == Some(shard.name.as_bytes())
+    {
+        tasks.spawn(events::log::publish_topics_loop(
+            Arc::clone(node),
+            Arc::clone(&shard),
+        ));
+    }
     tasks.spawn(sys_topics::publish_loop(Arc::clone(node), shard));
     tasks
 }

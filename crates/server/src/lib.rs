@@ -15,6 +15,7 @@ pub mod refounding;
 mod reload;
 mod restored;
 mod server;
+mod serving;
 mod signals;
 mod standby;
 mod trial;

@@ -1,4 +1,4 @@
-//! Binds and starts all listeners of a server.
+//! Binds all listeners of a server.
 //!
 //! The sockets are bound before the data directory is opened, so that a port conflict leaves the
 //! directory unchanged. Connections are accepted only after the directory has been recovered.
@@ -10,14 +10,10 @@ use menzil_admin::http;
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_node::auth::sessions::TopicRules;
-use menzil_node::driver::{Endpoint, Node};
-use menzil_protocols::preamble::Preamble;
-use menzil_protocols::{Service, serve_tunnels, service_for};
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 
 use crate::bind::bind;
-use crate::listener::Acceptor;
+use crate::serving::Serving;
 
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
@@ -25,14 +21,11 @@ pub(crate) struct Listeners {
     topic_rules: Option<Arc<TopicRules>>,
 }
 
-struct BoundListener {
-    listener: Listener,
+pub(crate) struct BoundListener {
+    pub(crate) listener: Listener,
     /// The bound sockets. There are none if the listener is off.
-    sockets: Vec<TcpListener>,
+    pub(crate) sockets: Vec<TcpListener>,
 }
-
-/// The messaging services, each with the name of its listener. A reload updates their settings.
-pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 
 impl Listeners {
     /// Loads the topic rules, and binds the sockets of all listeners.
@@ -87,72 +80,9 @@ impl Listeners {
         self.topic_rules.clone()
     }
 
-    /// Starts accepting connections, and adds the accepting tasks to `tasks`. Returns the services
-    /// of the messaging listeners.
-    pub(crate) fn serve(
-        self,
-        admin: &http::Admin,
-        api: &axum::Router,
-        tasks: &mut Vec<JoinHandle<()>>,
-    ) -> Services {
-        let node = &admin.node;
-        let mut services = Services::new();
-        for BoundListener { listener, sockets } in self.bound {
-            // In a cluster, even a listener that is off needs its service. The same listener may be
-            // enabled on another node, which forwards its clients to this one.
-            if sockets.is_empty() && node.cluster.is_none() {
-                continue;
-            }
-            let protocol = listener.protocol;
-            let http_service = if protocol == Protocol::Metrics {
-                Some(http::Service::new(http::metrics_router(admin)))
-            } else if protocol == Protocol::Http {
-                Some(http::Service::for_api(api.clone(), &node.settings))
-            } else {
-                None
-            };
-            let messaging = service_for(node, &listener, self.topic_rules.clone());
-            if http_service.is_none() && messaging.is_none() {
-                continue;
-            }
-
-            register_endpoints(node, &listener, &sockets);
-
-            let acceptor = Arc::new(Acceptor {
-                node: Arc::clone(node),
-                name: listener.name.clone(),
-                preamble: Preamble::for_listener(&node.settings, &listener),
-                http: http_service,
-                messaging: messaging.clone(),
-            });
-            for socket in sockets {
-                tasks.push(tokio::spawn(Arc::clone(&acceptor).run(socket)));
-            }
-            if let Some(service) = messaging {
-                services.push((listener.name, service));
-            }
-        }
-        // Other cluster nodes forward their clients to these services through tunnels.
-        serve_tunnels(node, services.clone());
-        services
-    }
-}
-
-/// Adds the listener's addresses to the node's list of endpoints, and logs them.
-fn register_endpoints(node: &Node, listener: &Listener, sockets: &[TcpListener]) {
-    let protocol = listener.protocol;
-    let is_tls = listener.is_tls;
-    for address in addresses(sockets) {
-        node.endpoints.lock().push(Endpoint {
-            protocol,
-            is_tls,
-            address,
-        });
-        let name = protocol.names().log;
-        log::info(
-            "listening",
-            &[("protocol", &name), ("address", &address), ("tls", &is_tls)],
-        );
+    /// Starts accepting connections.
+    pub(crate) fn serve(self, admin: &http::Admin, api: &axum::Router) -> Serving {
+        Serving::start(admin, api, self.bound, self.topic_rules.as_ref())
     }
 }
 
@@ -181,7 +111,7 @@ pub(crate) fn is_optional(listener: &Listener) -> bool {
     listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
 }
 
-fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
+pub(crate) fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
     sockets
         .iter()
         .filter_map(|socket| socket.local_addr().ok())

@@ -1,45 +1,49 @@
 //! Reloads users, anonymous access, TLS files, topic rules (the MQTT access control lists) and the
-//! redirection of MQTT clients on SIGHUP. If any of them cannot be loaded, nothing changes.
+//! redirection of MQTT clients on SIGHUP, and turns listeners on or off. If any of them cannot be
+//! loaded, nothing changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_base::config::{self, Anonymous, Listener, Settings, Sources};
+use menzil_base::config::{self, Address, Anonymous, Listener, Settings, Sources};
 use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
+use menzil_node::driver::reloads::ReloadOutcome;
 use toml::{Table, Value};
 
-use crate::listeners::Services;
+use crate::serving::Serving;
 
 /// The settings that the last reload has applied, by listener. It is empty before the first reload.
 pub(crate) type AppliedSettings = BTreeMap<String, Settings>;
 
 /// Reloads the settings and logs the outcome. This reads files, so it must not run on a
 /// connection's task.
-pub(crate) fn reload(
+pub(crate) async fn reload(
     node: &Node,
-    services: &Services,
+    serving: &mut Serving,
     sources: &Sources,
     applied: &mut AppliedSettings,
-) {
-    let error = try_reload(node, services, sources, applied).err();
+) -> ReloadOutcome {
+    let error = try_reload(node, serving, sources, applied).await.err();
     node.unapplied_configuration
         .lock()
         .reload_error
         .clone_from(&error);
-    match error {
-        None => log::info("reloaded users, topic rules, redirections and TLS", &[]),
-        Some(reason) => log::error(
+    if let Some(reason) = error {
+        log::error(
             "configuration not reloaded; keeping the previous settings",
             &[("why", &reason)],
-        ),
+        );
+        return Err(reason);
     }
+    log::info("reloaded users, topic rules, redirections and TLS", &[]);
+    Ok(serving.open_listener_names())
 }
 
-fn try_reload(
+async fn try_reload(
     node: &Node,
-    services: &Services,
+    serving: &mut Serving,
     sources: &Sources,
     applied: &mut AppliedSettings,
 ) -> Result<(), String> {
@@ -57,6 +61,8 @@ fn try_reload(
     }
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
+    let changes = Changes::between(&node.settings, serving, &settings)?;
+    let switches = Serving::prepare(&settings, &changes.switched_listeners).await?;
     let previous_users = node.users.table();
 
     // This is the last step that can fail, and the first that changes anything.
@@ -64,7 +70,7 @@ fn try_reload(
     node.tls.replace(tls);
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
-    for (name, service) in services {
+    for (name, service) in serving.services() {
         service.reload(listeners.get(name).unwrap_or(&settings), rules.clone());
     }
     *applied = listeners;
@@ -78,7 +84,10 @@ fn try_reload(
     review::hold_sessions_of_removed(node, &previous_users);
     review::after_reload(node, rules.as_deref());
 
-    warn_about_restart_settings(&node.settings, &settings);
+    serving.apply(switches).await;
+    for key in &changes.after_restart {
+        log::warn("a changed setting needs a restart", &[("setting", key)]);
+    }
     Ok(())
 }
 
@@ -144,12 +153,45 @@ fn limit_anonymous_access(settings: &mut Settings, current: &Settings) {
     settings.mqtt_unknown_as_anonymous &= current.mqtt_unknown_as_anonymous;
 }
 
-fn warn_about_restart_settings(running: &Settings, reloaded: &Settings) {
-    let running = restart_settings(running);
-    for (key, value) in restart_settings(reloaded) {
-        if running.get(&key) != Some(&value) {
-            log::warn("a changed setting needs a restart", &[("setting", &key)]);
+/// The changed settings that the services do not reload.
+struct Changes {
+    /// The listeners to turn on or off.
+    switched_listeners: Vec<String>,
+    after_restart: Vec<String>,
+}
+
+impl Changes {
+    fn between(started: &Settings, serving: &Serving, reloaded: &Settings) -> Result<Self, String> {
+        let mut running = restart_settings(started);
+        let mut switched = Vec::new();
+        let mut opened = Vec::new();
+        for new in reloaded.listeners()? {
+            // The listeners in `mqtt_listeners` have no setting of their own, and need a restart.
+            let old = serving.listeners().find(|old| old.name == new.name);
+            let (Some(old), Some(value)) = (old, running.get_mut(&new.name)) else {
+                continue;
+            };
+            *value = old.address.to_string().into();
+            match (old.address == Address::off(), new.address == Address::off()) {
+                (true, false) => opened.push(new.name),
+                (false, true) => switched.push(new.name),
+                (true, true) | (false, false) => {}
+            }
         }
+        let mut after_restart: Vec<String> = restart_settings(reloaded)
+            .into_iter()
+            .filter(|(key, value)| running.get(key) != Some(value))
+            .map(|(key, _)| key)
+            .filter(|key| !switched.contains(key))
+            .collect();
+        // Another changed setting might restrict a new listener, which then waits for the restart.
+        if after_restart.iter().all(|key| opened.contains(key)) {
+            switched.append(&mut after_restart);
+        }
+        Ok(Self {
+            switched_listeners: switched,
+            after_restart,
+        })
     }
 }
 

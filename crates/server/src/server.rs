@@ -29,7 +29,7 @@ use crate::error::StartErrorKind;
 use crate::listeners::Listeners;
 use crate::recovery::{finish_single_server_recovery, recover_node};
 use crate::reload::reload;
-use crate::signals::Signals;
+use crate::signals::{Request, Signals};
 use crate::{backup, member, restored, standby, trial};
 
 /// Why a server did not start.
@@ -350,17 +350,29 @@ async fn serve_clients(
         listeners: ready_listeners(&listeners),
         data_dir: node.settings.data_dir.clone(),
     };
-    let services = listeners.serve(admin, api, &mut tasks);
+    let mut serving = listeners.serve(admin, api);
     tasks.push(tokio::spawn(Arc::clone(&admin.links).run()));
     ready(&listening);
     systemd::notify("READY=1");
 
     let mut applied = crate::reload::AppliedSettings::new();
-    let signal = tokio::select! {
-        signal = signals.handle_until_stop(|| reload(node, &services, sources, &mut applied)) => signal,
-        // The stop was requested with `menzil ctl`.
-        () = node.stop_requested.notified() => "ctl",
+    let signal = loop {
+        let waiting = tokio::select! {
+            request = signals.next() => match request {
+                Request::Stop(signal) => break signal,
+                Request::Reload => Vec::new(),
+            },
+            waiting = node.reloads.next() => waiting,
+            // The stop was requested with `menzil ctl`.
+            () = node.stop_requested.notified() => break "ctl",
+        };
+        let outcome = reload(node, &mut serving, sources, &mut applied).await;
+        for sender in waiting {
+            // The client may have left.
+            let _ = sender.send(outcome.clone());
+        }
     };
+    tasks.extend(serving.into_tasks());
     systemd::notify("STOPPING=1");
     log::info("stopping", &[("signal", &signal)]);
     shut_down(admin, tasks, signals).await;

@@ -59,17 +59,25 @@ impl Signals {
 
     /// Waits for SIGTERM or SIGINT and returns its name. SIGHUP is ignored.
     pub(crate) async fn wait_for_stop(&mut self) -> &'static str {
-        self.handle_until_stop(|| ()).await
-    }
-
-    /// Waits for SIGTERM or SIGINT and returns its name. Each SIGHUP meanwhile calls `on_hangup`.
-    pub(crate) async fn handle_until_stop(&mut self, mut on_hangup: impl FnMut()) -> &'static str {
         loop {
-            tokio::select! {
-                _ = self.terminate.recv() => return "SIGTERM",
-                _ = self.interrupt.recv() => return "SIGINT",
-                Some(()) = self.hangup.recv() => on_hangup(),
+            if let Request::Stop(name) = self.next().await {
+                return name;
             }
         }
     }
+
+    pub(crate) async fn next(&mut self) -> Request {
+        tokio::select! {
+            _ = self.terminate.recv() => Request::Stop("SIGTERM"),
+            _ = self.interrupt.recv() => Request::Stop("SIGINT"),
+            Some(()) = self.hangup.recv() => Request::Reload,
+        }
+    }
+}
+
+/// What a signal asks for.
+pub(crate) enum Request {
+    /// It has the signal's name.
+    Stop(&'static str),
+    Reload,
 }

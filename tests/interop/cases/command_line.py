@@ -39,7 +39,7 @@ class Ctl:
 def linked_programs(folder):
     """An environment in whose PATH the programs of RabbitMQ and mosquitto are links to Menzil."""
     (folder / "bin").mkdir()
-    for name in "ctl", "-diagnostics", "-plugins", "-queues", "-upgrade", "-server":
+    for name in "ctl", "admin", "-diagnostics", "-plugins", "-queues", "-upgrade", "-server":
         (folder / "bin" / f"rabbitmq{name}").symlink_to(os.path.abspath(binary()))
     (folder / "bin" / "mosquitto").symlink_to(os.path.abspath(binary()))
     return os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}",

@@ -41,3 +41,30 @@ def test_capacity_falls_while_messages_wait_for_a_consumer(node, until):
     node.api().delete("queues/%2F/q/contents")
     lowest = capacity()
     until(lambda: capacity() > lowest)
+
+
+@pytest.mark.parametrize("mode", [1, 2])
+def test_the_head_timestamp_is_that_of_the_first_message(node, mode):
+    def timestamp():
+        [listed] = node.api().get("queues?columns=head_message_timestamp")
+        metric = node.metrics("/per-object").get('rabbitmq_queue_head_message_timestamp{vhost="/",queue="q"}')
+        assert figures(node, "head_message_timestamp") == [listed["head_message_timestamp"]] == [metric]
+        return metric
+
+    conn = node.amqp("q")
+    assert timestamp() is None
+    for second in 1_700_000_000, 1_700_000_001:
+        put(conn, "q", bytes(BODY), props={"delivery_mode": mode, "timestamp": second})
+    assert timestamp() == 1_700_000_000
+    conn.call(1, "basic.get", queue="q")
+    assert timestamp() == 1_700_000_000
+    conn.send(1, "basic.ack", delivery_tag=1)
+    conn.call(1, "basic.qos", prefetch_count=1)
+    assert timestamp() == 1_700_000_001
+
+
+@pytest.mark.parametrize("kind", ["quorum", "stream"])
+def test_a_single_node_is_the_only_member_of_a_replicated_queue(node, kind):
+    node.api().put("queues/%2F/q", {"durable": True, "arguments": {"x-queue-type": kind}})
+    [name] = figures(node, "node")
+    assert figures(node, "leader", "members", "online") == [name, [name], [name]]

@@ -160,6 +160,11 @@ impl<'a> MetricsWriter<'a> {
         self.write_family_header(name, if is_counter { "counter" } else { "gauge" }, help)
     }
 
+    /// Begins a family whose name in RabbitMQ has a suffix that is reserved for another type.
+    pub(super) fn begin_untyped_family(&mut self, name: &str, help: &str) -> &mut Self {
+        self.write_family_header(name, "untyped", help)
+    }
+
     pub(super) fn begin_histogram_family(&mut self, name: &str, help: &str) -> &mut Self {
         self.write_family_header(name, "histogram", help)
     }

@@ -10,7 +10,7 @@ use menzil_node::driver::Node;
 use menzil_node::resources::alarms::Alarm;
 use rustix::process::{Resource, getrlimit};
 
-use super::page::{Family, Labels, MetricsWriter, ratio};
+use super::page::{Family, Labels, MetricsWriter, UNLABELLED, ratio};
 
 pub(super) fn write(writer: &mut MetricsWriter<'_>, node: &Node) {
     write_identity(writer, node);
@@ -66,6 +66,12 @@ fn write_resources(writer: &mut MetricsWriter<'_>, node: &Node) {
         uptime,
         "Node uptime; named for compatibility with RabbitMQ dashboards.",
     );
+    let started_ms = node.clock.now_ms().saturating_sub(node.clock.uptime_ms());
+    writer.begin_group(&[]).write_scalar(
+        "process_start_time_seconds",
+        node.clock.to_calendar_ms(started_ms) / 1000,
+        "When the node started, in seconds since 1970.",
+    );
 }
 
 fn write_logins(writer: &mut MetricsWriter<'_>, node: &Node) {
@@ -84,6 +90,12 @@ fn write_logins(writer: &mut MetricsWriter<'_>, node: &Node) {
 fn write_problems(writer: &mut MetricsWriter<'_>, node: &Node) {
     // These metrics belong to no group, so a detailed scrape omits them.
     writer.begin_group(&[]).write_scalars(PROBLEMS, node);
+    writer
+        .begin_untyped_family(
+            "rabbitmq_unreachable_cluster_peers_count",
+            "Other members of the cluster that this node has not heard from recently.",
+        )
+        .write_sample(UNLABELLED, unreachable_peer_count(node));
     let certificates = node.tls.certificates();
     let expiry_times = certificates.iter().map(|certificate| certificate.not_after);
     if let Some(earliest) = expiry_times.min() {
@@ -119,6 +131,17 @@ fn write_mqtt_reasons(writer: &mut MetricsWriter<'_>, node: &Node) {
             count,
         );
     }
+}
+
+fn unreachable_peer_count(node: &Node) -> usize {
+    let Some(cluster) = &node.cluster else {
+        return 0;
+    };
+    let view = cluster.view();
+    let members = cluster.peers.members().into_iter();
+    members
+        .filter(|peer| peer.id != cluster.local_id() && !view.live_nodes.contains(&peer.id))
+        .count()
 }
 
 fn mqtt_reason_name(packet: PacketType, code: u8) -> &'static str {

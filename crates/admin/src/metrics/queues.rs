@@ -37,6 +37,7 @@ pub(super) fn write(
         queue_shards.resize(queues.len(), shard);
     }
 
+    super::stored::write(writer, node, &queue_shards, &queues);
     super::streams::write(writer, queue_shards.into_iter().zip(&queues));
     super::ages::write(writer, &queues, &times);
     write_counts(writer, &queues, total);

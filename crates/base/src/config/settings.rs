@@ -36,6 +36,8 @@ declare_settings! {
     /// Where to create a symbolic link to the control socket, so that commands find the server
     /// without knowing `data_dir`.
     socket_link: PathBuf = PathBuf::new(), Rule::Text;
+    /// Where to write the ID of the server's process.
+    pid_file: PathBuf = PathBuf::new(), Rule::Text;
 
     // Listeners of the messaging protocols
 
@@ -635,6 +637,8 @@ declare_settings! {
     log_syslog: Vec<String> = Vec::new(), Rule::Headers;
     /// The virtual host whose `amq.rabbitmq.log` gets the log.
     log_virtual_host: String = String::new(), Rule::Text;
+    /// Whether to publish the log under `$SYS/broker/log/`, as mosquitto's `log_dest topic` does.
+    log_mqtt_topics: bool = false, Rule::Boolean;
     /// A file that gets a line for each request to the HTTP listeners.
     log_http_file: PathBuf = PathBuf::new(), Rule::Text;
     /// A file whose text is logged at the start.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Context, objects, parse_json, read_file};
 use crate::client::encode_path;
-use crate::error::{Error, Exit};
+use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::{array_items, field, print_line, value_text};
 
 #[derive(Debug, Subcommand)]
@@ -65,6 +65,9 @@ pub(crate) struct Object {
     kind: String,
     #[command(flatten)]
     fields: Fields,
+    /// Succeed if the object to delete does not exist
+    #[arg(long)]
+    idempotently: bool,
 }
 
 #[derive(Debug, Args)]
@@ -123,8 +126,14 @@ impl Object {
         } else {
             Value::Null
         };
-        self.fields
-            .send(context, "DELETE", self.template(), &defaults)?;
+        let response = self
+            .fields
+            .send(context, "DELETE", self.template(), &defaults);
+        if self.idempotently {
+            response.optional()?;
+        } else {
+            response?;
+        }
         Ok(format!("{} deleted", self.kind))
     }
 

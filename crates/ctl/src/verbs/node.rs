@@ -76,6 +76,10 @@ pub(crate) enum Verb {
     /// Accept connections again after `drain`
     #[command(aliases = ["start_app", "resume_listeners"])]
     Revive,
+    /// Reload the local server's settings, as SIGHUP does
+    ///
+    /// Fails with the reason if the server keeps its previous settings. Does not work with --url.
+    Reload,
     /// Stop the local server cleanly
     ///
     /// Exits when the server has released its data directory. Does not work with --url.
@@ -194,6 +198,10 @@ impl Verb {
             Self::StopApp(options) => stop_app(context, options)?,
             Self::Reset => reset(context, "maintenance/reset")?,
             Self::ForceReset => reset(context, "maintenance/reset?force=true")?,
+            Self::Reload => {
+                context.client.post(&["reload"], &json!({}))?;
+                output.print_info("The settings were reloaded");
+            }
             Self::Stop(options) => stop(context, &options)?,
             Self::SuspendListeners { force } => refuse_connections(context, force)?,
             Self::DeactivateFreeDiskSpaceMonitoring => set_disk_monitoring(context, false)?,

@@ -15,7 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use menzil_client::raw::Transport;
 use menzil_core::{EndReason, SessionOutput, SessionRequest, Verdict};
-use menzil_mqtt::codec::{Ack, Disconnect, Packet, Properties, Publish, Qos, ReasonCode};
+use menzil_mqtt::codec::{
+    Ack, Disconnect, Packet, Properties, Publish, Qos, ReasonCode, TopicName,
+};
 use menzil_node::client::Session;
 use menzil_node::driver::Node;
 use tokio::time::{Instant, timeout};
@@ -24,7 +26,7 @@ use super::handshake::Limits;
 use super::local::LocalSession;
 use super::outgoing::{AckKind, OutgoingPublishes};
 use super::overflow::{Admission, Overflow};
-use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id};
+use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
 use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
@@ -208,10 +210,26 @@ impl<'a, 'b> Relay<'a, 'b> {
             .min())
     }
 
+    /// Publishes the state on the other broker. As in mosquitto, an `out` line that matches the
+    /// state's local topic forwards it too.
     fn send_state(&mut self, payload: &[u8]) -> Result<(), LinkError> {
-        let Some(topic) = remote_state_topic(self.bridge)? else {
-            return Ok(());
-        };
+        let bridge = self.bridge;
+        let remote_topic = remote_state_topic(bridge)?;
+        let local_topic = bridge
+            .state_topic
+            .as_ref()
+            .map(|topic| topic.name.as_bytes());
+        let forwarded = local_topic
+            .and_then(|topic| bridge.map_topic(Direction::Out, topic))
+            .filter(|topic| remote_topic.is_none() || Some(topic.as_slice()) != local_topic);
+        let forwarded_topic = forwarded.as_ref().and_then(|topic| topic_name(topic).ok());
+        for topic in remote_topic.into_iter().chain(forwarded_topic) {
+            self.send_state_to(topic, payload)?;
+        }
+        Ok(())
+    }
+
+    fn send_state_to(&mut self, topic: TopicName<'_>, payload: &[u8]) -> Result<(), LinkError> {
         self.send(&Packet::Publish(Publish {
             dup: false,
             qos: Qos::AtMostOnce,

@@ -1,7 +1,7 @@
 //! The parts of the server's startup that depend on the name under which the program was invoked.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use menzil_server::config::Sources;
 use menzil_server::log;
@@ -52,10 +52,15 @@ impl Launcher {
         sources
     }
 
-    /// Writes the PID file, if one is configured. Call this after the data directory is locked, so
-    /// that a second server cannot overwrite the file of a running one. A failure is only logged.
-    pub(crate) fn write_pid_file(&self) -> Option<PidFile> {
-        let path = self.pid_file.as_ref()?;
+    /// Writes the PID file of the setting `pid_file`, or else the launcher's. Call this after the
+    /// data directory is locked, so that a second server cannot overwrite the file of a running
+    /// one. A failure is only logged.
+    pub(crate) fn write_pid_file(&self, setting: &Path) -> Option<PidFile> {
+        let path = if setting.as_os_str().is_empty() {
+            self.pid_file.as_deref()?
+        } else {
+            setting
+        };
         let written = path
             .parent()
             .map_or(Ok(()), std::fs::create_dir_all)
@@ -69,7 +74,7 @@ impl Launcher {
             );
             return None;
         }
-        Some(PidFile(path.clone()))
+        Some(PidFile(path.to_owned()))
     }
 
     /// Writes the ready line to standard error, regardless of the log level and format.

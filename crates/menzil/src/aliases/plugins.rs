@@ -1,4 +1,4 @@
-//! Imitates `rabbitmq-plugins`. It edits the `enabled_plugins` file, and never contacts a server.
+//! Imitates `rabbitmq-plugins`. It edits the `enabled_plugins` file, and reloads the local server.
 //!
 //! Menzil loads no plugins. The features of supported plugins are built in, and the file selects
 //! which of their listeners open. A plugin that works without being listed is *implicitly enabled*.
@@ -8,14 +8,15 @@ mod enabled;
 use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use menzil_base::host::RABBITMQ_VERSION;
-use menzil_ctl::Exit;
+use menzil_ctl::{Exit, NotFoundExt as _};
 use menzil_server::config::plugins::{self, Support};
 use serde_json::{Value, json};
 
-use self::enabled::{EnabledPlugins, State};
+use self::enabled::{EnabledPlugins, State, plugins_of_listeners};
 use crate::{Failure, print};
 
 /// List and enable the RabbitMQ plugins whose features Menzil has
@@ -40,6 +41,9 @@ pub(super) struct Arguments {
     /// Output format
     #[arg(long, global = true, value_name = "NAME", value_parser = ["json"])]
     formatter: Option<String>,
+    /// Only edit the file, and leave a running server unchanged
+    #[arg(long, global = true)]
+    offline: bool,
     #[command(flatten)]
     _ignored: Ignored,
 }
@@ -47,8 +51,6 @@ pub(super) struct Arguments {
 // Flags for reaching a node, accepted for compatibility.
 #[derive(Args)]
 struct Ignored {
-    #[arg(long, global = true, hide = true)]
-    offline: bool,
     #[arg(long, global = true, hide = true)]
     online: bool,
     #[arg(long, short, global = true, hide = true)]
@@ -144,7 +146,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
 }
 
 impl Arguments {
-    /// Writes the new set of plugins, prints the difference, and warns if a restart is needed.
+    /// Writes the new set of plugins, applies it to the local server, and prints the difference.
     fn apply_change(
         &self,
         before: &EnabledPlugins,
@@ -165,15 +167,21 @@ impl Arguments {
             text.push_str("Plugin configuration unchanged.\n");
         }
 
-        for name in before.changed_listeners(&after) {
-            let verb = if after.state(name) == State::Off {
-                "close"
-            } else {
-                "open"
-            };
-            warn(&format!(
-                "restart the server to {verb} the listener of {name}"
-            ));
+        let changed: Vec<_> = before.changed_listeners(&after).collect();
+        let running = if self.offline || changed.is_empty() {
+            None
+        } else {
+            reload_local_server()?
+        };
+        for name in changed {
+            let is_wanted = after.state(name) != State::Off;
+            let is_open = running.as_ref().map(|running| running.contains(name));
+            if is_open != Some(is_wanted) {
+                let verb = if is_wanted { "open" } else { "close" };
+                warn(&format!(
+                    "restart the server to {verb} the listener of {name}"
+                ));
+            }
         }
         for name in &removed {
             if after.state(name) != State::Off {
@@ -181,7 +189,8 @@ impl Arguments {
             }
         }
 
-        let value = json!({"mode": "offline", "enabled": added, "disabled": removed, "set": names});
+        let mode = running.map_or("offline", |_| "online");
+        let value = json!({"mode": mode, "enabled": added, "disabled": removed, "set": names});
         self.print_result(&value, &text);
         Ok(())
     }
@@ -259,6 +268,34 @@ impl Arguments {
     }
 }
 
+/// Returns the plugins whose listeners are open after the reload, or `None` if no server can be
+/// asked for one.
+fn reload_local_server() -> Result<Option<BTreeSet<&'static str>>, Failure> {
+    let client = menzil_ctl::client_for_data_dir(&menzil_ctl::usual_folder(), RELOAD_TIMEOUT);
+    if client.get(&["whoami"]).is_err() {
+        return Ok(None);
+    }
+    match client.post(&["reload"], &json!({})).optional() {
+        Ok(None) => Ok(None),
+        Ok(Some(response)) => {
+            let listeners = response.get("listeners").and_then(Value::as_array);
+            let names: Vec<_> = listeners
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .collect();
+            Ok(Some(plugins_of_listeners(&names)))
+        }
+        Err(error) => Err(failure(
+            Exit::SOFTWARE,
+            format!(
+                "the file was changed, but the server was not: {error}\nCorrect that, and run \
+                 `menzil ctl reload`."
+            ),
+        )),
+    }
+}
+
 /// The plugins that can be enabled.
 fn supported_plugins() -> impl Iterator<Item = &'static str> {
     plugins::all().filter(|name| plugins::support(name) != Support::Missing)
@@ -294,6 +331,8 @@ fn failure(exit: Exit, text: String) -> Failure {
 fn warn(text: &str) {
     let _ = writeln!(std::io::stderr(), "menzil: warning: {text}");
 }
+
+const RELOAD_TIMEOUT: Duration = Duration::from_mins(1);
 
 const LEGEND: &str = concat!(
     " Configured: E = explicitly enabled; e = implicitly enabled\n",

@@ -14,7 +14,7 @@ use menzil_core::{
     StreamMessages, StreamRun, Targets,
 };
 use menzil_model::fact::{read_chunk, read_without_chunks};
-use menzil_model::{Map, Message, Name, QueueId, Sequence};
+use menzil_model::{Map, Message, Name, Properties, QueueId, Sequence};
 
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
@@ -151,6 +151,24 @@ fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
         })
         .count();
     entries.truncate(fitting.max(1));
+}
+
+/// Returns the earlier `timestamp` property of a queue's first ready and first unacknowledged
+/// message, if either has one.
+pub fn head_timestamp(node: &Node, shard: &ShardDriver, queue: QueueId) -> Option<u64> {
+    let slices = shard.inspect(|shard| {
+        [EntryState::Ready, EntryState::Unacknowledged]
+            .map(|state| shard.peek(queue, state, Sequence(0), 1))
+    });
+    let heads = slices.into_iter().flatten();
+    heads
+        .flat_map(|slice| read(node, shard, slice.open(), 0))
+        .filter_map(|peeked| {
+            Properties::parse(peeked.message?.properties())
+                .ok()?
+                .timestamp
+        })
+        .min()
 }
 
 /// A message of a stream.

@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import re
-import shlex
 import signal
 import subprocess
 import tomllib
@@ -16,42 +15,8 @@ import pytest
 import rawmqtt
 import rawstream
 from broker import reserve_port, speaks_amqp
-from command_line import linked_programs
 from mqtt_node import node  # noqa: F401
-
-
-class Shell:
-    def __init__(self, folder):
-        self.folder = folder
-        self.env = linked_programs(folder) | {"MENZIL_DATA_DIR": str(folder / "data")}
-
-    def run(self, line, code=0):
-        done = subprocess.run(shlex.split(line), env=self.env, cwd=self.folder, stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=120)
-        assert done.returncode == code, (line, done.stdout, done.stderr)
-        return done
-
-    def __call__(self, line, code=0):
-        """Standard output, or standard error of a command that is to fail."""
-        done = self.run(line, code)
-        return done.stderr if code else done.stdout
-
-    @contextlib.contextmanager
-    def server(self, line, ready):
-        """Runs a server until it logs `ready`, and stops it after the block."""
-        with subprocess.Popen(shlex.split(line), env=self.env, cwd=self.folder, stdout=subprocess.PIPE,
-                              stderr=subprocess.PIPE, text=True) as process:
-            try:
-                process.log = ""
-                while not re.search(ready, process.log, re.M):
-                    logged = process.stderr.readline()
-                    assert logged, process.log
-                    process.log += logged
-                process.listeners = dict(word.split("=", 1) for word in process.stdout.readline().split()[2:])
-                yield process
-            finally:
-                process.terminate()
-                process.communicate()
+from support.shell import Shell
 
 
 @pytest.fixture
@@ -131,6 +96,13 @@ def test_short_flags_and_default_columns_are_those_of_rabbitmq(sh, node):
         assert re.fullmatch(r"node\tconn_name\n\S+@\S+\t.* -> .*\n", sh("rabbitmqctl -q list_stream_connections"))
         assert sh("rabbitmqctl -q list_stream_connections -p /") == ""
     assert sh("rabbitmq-plugins version") == "4.3.0\n"
+
+
+def test_beside_a_password_u_names_the_user_as_in_release_0_2_0(sh, server):
+    server.api().put("queues/%2F/q", {"durable": True})
+    sh("rabbitmqctl delete_queue q -u guest --password wrong", 77)
+    sh("rabbitmqctl delete_queue q -u guest --password guest")
+    assert server.api().get("queues") == []
 
 
 def test_cluster_commands_are_refused_and_delete_nothing(sh, server):

@@ -125,7 +125,7 @@ def test_every_route_checks_the_login_before_the_input(node, user, password):
 # What only an administrator may change, and what needs another tag than `management`.
 ADMINISTRATORS = re.compile(
     r"(PUT|PATCH|POST|DELETE) /api/(users|vhosts|(topic-)?permissions|(user|vhost)-limits|operator-policies"
-    r"|cluster-name|definitions|maintenance|watermarks|log-level|auth|control|stop|reset|rebalance|previews/permissions)"
+    r"|cluster-name|definitions|maintenance|watermarks|log-level|auth|control|stop|reload|reset|rebalance|previews/permissions)"
     r"|GET /api/(users|(topic-)?permissions|definitions|backup$|auth/hash)|DELETE /api/mqtt/retained"
     r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/(backup|cluster|standby)/")
 MONITORS = re.compile(r"GET /(metrics|api/(nodes|watermarks|maintenance|auth/attempts|mqtt/retained))"

@@ -285,6 +285,7 @@ NEEDS = {
         POST standby/promote
         GET stats
         GET stats/queues/{vhost}/{name}
+        POST reload
         POST stop
         GET topic-permissions
         GET,PUT,DELETE topic-permissions/{vhost}/{user}

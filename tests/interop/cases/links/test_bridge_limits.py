@@ -319,6 +319,19 @@ def test_a_refused_subscription_is_an_error_if_it_is_fatal_or_the_only_line(scri
     assert 'refuses the subscription "s": code 135' in status(edge, lambda one: "error" in one)["error"]
 
 
+@pytest.mark.parametrize("line, topics", [
+    ('u/# out 1 "" site/', ["u/state", "site/u/state"]),
+    ("u/# out 1", ["u/state"]),
+])
+def test_an_out_line_forwards_the_state_as_in_mosquitto(scripted, line, topics):
+    edge, listener = scripted(line, notifications=True, notification_topic="u/state")
+    peer = Peer(listener).answer()
+    states = [peer.message() for _ in topics]
+    assert [(one.topic, one.payload, one.retain) for one in states] == [(topic, b"1", True) for topic in topics]
+    edge.mqtt().publish("u/next", b"next", qos=1)
+    assert peer.message().payload == b"next"
+
+
 def test_a_topic_that_the_prefixes_make_invalid_stops_nothing(scripted):
     edge, listener = scripted('# out 1 a/ ""', bridge_outgoing_retain=False, notifications=True)
     peer = Peer(listener).answer()

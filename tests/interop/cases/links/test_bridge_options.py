@@ -63,6 +63,7 @@ IGNORED = [
     ("local_password secret", "only its topic lines"),
     ("local_username ada", "only its topic lines"),
     ("start_type lazy", "stays connected"),
+    ("start_type manual", "starts with the server"),
     ("threshold 10", "stays connected"),
 ]
 REFUSED = [
@@ -72,7 +73,7 @@ REFUSED = [
     ("bridge_require_ocsp true", "OCSP"),
     ("bridge_tls_version tlsv1", "tlsv1.2, tlsv1.3"),
     ("restart_timeout 9 3", "the shortest and the longest"),
-    ("start_type manual", "automatic, once"),
+    ("start_type sometimes", "automatic, once"),
 ]
 
 

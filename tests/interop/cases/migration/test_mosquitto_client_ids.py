@@ -1,7 +1,8 @@
-"""The keys of mosquitto.conf for client identifiers, interfaces and the log file."""
+"""The keys of mosquitto.conf for client identifiers, interfaces, origins, the log and the PID file."""
 
 import base64
 import hashlib
+import http.client
 
 import rawmqtt
 from test_foreign_config import here  # noqa: F401
@@ -47,10 +48,38 @@ def test_the_last_password_of_a_user_applies(here):
 
 
 def test_a_listener_binds_an_interface_and_the_log_goes_to_a_file(here):
-    here.write("mosquitto.conf", "allow_anonymous true\nlog_dest file broker.log\nlistener 0 0.0.0.0\nbind_interface lo\n")
+    listener = "listener 0 0.0.0.0\nbind_interface lo\n"
+    here.write("mosquitto.conf", "allow_anonymous true\nlog_dest file broker.log\n" + listener)
     assert 'mqtt = "127.0.0.1:0"' in here.run("--config", "mosquitto.conf", "--print-config").stdout
     with here.server("--config", "mosquitto.conf") as ports:
         assert connect(ports["mqtt"], "a")[1] == 0
     assert (here.path / "broker.log").read_text()
     here.write("mosquitto.conf", "listener 0\nbind_interface missing0\n")
     assert "bind_interface" in here.run("--config", "mosquitto.conf").stderr
+
+
+def test_the_log_goes_to_topics_and_the_pid_to_a_file(here):
+    here.write("mosquitto.conf", "log_dest topic\npid_file run/broker.pid\n" + ANONYMOUS)
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert (here.path / "run" / "broker.pid").read_text().isdigit()
+        watcher = rawmqtt.Client.connect("127.0.0.1", ports["mqtt"], "watcher")
+        watcher.subscribe(("$SYS/broker/log/N", 0))
+        rawmqtt.Client.connect("127.0.0.1", ports["mqtt"], "newcomer").disconnect()
+        while b"newcomer" not in watcher.payloads(1)[0]:
+            pass
+    assert not (here.path / "run" / "broker.pid").exists()
+
+
+def test_each_websocket_origin_is_admitted(here):
+    origins = "websockets_origin https://a.example\nwebsockets_origin https://b.example\n"
+    here.write("mosquitto.conf", ANONYMOUS + "protocol websockets\n" + origins)
+
+    def status(port, origin):
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+        connection.request("GET", "/mqtt", headers={
+            "Connection": "Upgrade", "Upgrade": "websocket", "Origin": origin, "Sec-WebSocket-Version": "13",
+            "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==", "Sec-WebSocket-Protocol": "mqtt"})
+        return connection.getresponse().status
+
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert [status(ports["mqtt-ws"], f"https://{host}.example") for host in "abc"] == [101, 101, 403]

@@ -15,6 +15,8 @@ from web_service import web_service
 
 CONSOLE = "https://mq.test/"
 CALLBACK = f"{CONSOLE}js/oidc-oauth/login-callback.html"
+OLD_CONSOLE = "https://old.test/"
+REGISTERED = [CONSOLE, CALLBACK, OLD_CONSOLE]
 BASIC = "Basic " + base64.b64encode(b"console:s%3Acret").decode()
 METHODS = {"basic": ["client_secret_basic"], "post": ["client_secret_post"],
            "both": ["client_secret_basic", "client_secret_post"]}
@@ -65,6 +67,10 @@ class Provider:
             return json.dumps(urls | {"token_endpoint_auth_methods_supported": METHODS[tenant]})
         if endpoint == "jwks_uri":
             return json.dumps({"keys": [self.keys.jwk("ed")]})
+        if endpoint == "authorization_endpoint":
+            if form["redirect_uri"] not in REGISTERED:
+                return 400, "Invalid parameter: redirect_uri"
+            return 302, "", {"Location": form["redirect_uri"] + "?error=login_required"}
         header = self.headers[-1].get("Authorization")
         self.requests.append(form)
         if (header, form.get("client_secret")) != ((None, "s:cret") if tenant == "post" else (BASIC, None)):
@@ -120,6 +126,19 @@ def test_a_login_follows_the_keys_and_the_discovery_document(site, server, param
     assert session["user"]["tags"] == ["management"]
     assert [(one["redirect_uri"], one["resource"]) for one in provider.requests] == [(CALLBACK, "r")] * attempts
     assert query(session["logout_url"]) == {"client_id": "console", "id_token_hint": "id"}
+
+
+@pytest.mark.parametrize("console, expected", [
+    (OLD_CONSOLE, OLD_CONSOLE),
+    (CONSOLE, CALLBACK),
+    ("https://unknown.test/", "https://unknown.test/js/oidc-oauth/login-callback.html"),
+])
+def test_a_registration_for_release_0_2_0_stays_valid(site, console, expected):
+    broker, provider = site
+    begun = request(broker, "GET", f"login/oauth2?redirect_uri={console}").json
+    assert query(begun["url"])["redirect_uri"] == expected
+    request(broker, "POST", "login/oauth2", {"code": "c", "code_verifier": "v", "redirect_uri": console})
+    assert provider.requests[-1]["redirect_uri"] == expected
 
 
 def test_the_callback_leads_to_the_console(site):

@@ -55,7 +55,8 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
 ], ids=["password", "permission", "topic permission"])
 def test_an_unusable_restriction_stops_the_start(tmp_path, content):
     (tmp_path / "file.json").write_text(json.dumps(content))
-    error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json", code=1)
+    error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json",
+                   code=1)
     assert f"{list(content)[-1]}[0]" in error and not (tmp_path / "data").exists()
 
 

@@ -129,6 +129,7 @@ REQUESTS = {
     "POST alerts/test": Request(status=400),
     "PUT watermarks": Request({"disk_free_limit": 1000}),
     "PUT log-level": Request({"level": "warn"}),
+    "POST reload": Request(),
     "POST message-traces/{vhost}": Request({"kind": "queue", "name": "target"}),
     "DELETE message-traces/{vhost}": Request(query={"kind": "queue", "name": "ready"}),
     "POST backup/base": Request(status=409),

@@ -83,7 +83,7 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let code_verifier = random()?;
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
     let server = find_authorization_server(&node, query.text("resource_server"))?;
-    let redirect_uri = callback_uri(server, redirect_uri);
+    let redirect_uri = server.redirect_uri(redirect_uri).await;
     let url = server
         .authorization_url(&redirect_uri, &state, &challenge)
         .await?;
@@ -155,7 +155,7 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
             redirect_uri,
             ..
         } => {
-            let redirect_uri = &callback_uri(server, redirect_uri);
+            let redirect_uri = &server.redirect_uri(redirect_uri).await;
             let grant = Grant::Code {
                 code,
                 code_verifier,
@@ -261,13 +261,4 @@ fn find_authorization_server<'n>(
         .ok_or_else(|| {
             ApiError::bad_request("OAuth 2 login is not configured; set oauth2.client_id")
         })
-}
-
-/// Returns the redirect URI for the console at the URL `console_url`. With `rabbitmq_callback`, it
-/// has the path that RabbitMQ uses, so an existing registration stays valid.
-fn callback_uri(server: &AuthorizationServer, console_url: &str) -> String {
-    if server.settings.rabbitmq_callback == Some(true) && console_url.ends_with('/') {
-        return format!("{console_url}js/oidc-oauth/login-callback.html");
-    }
-    console_url.to_owned()
 }

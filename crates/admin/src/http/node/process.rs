@@ -1,4 +1,4 @@
-//! The server's process: stopping it, its log and its environment (Menzil extensions).
+//! The server's process: stopping and reloading it, its log and its environment (Menzil extensions).
 
 use axum::Extension;
 use menzil_base::config::{LogLevel, Settings};
@@ -11,6 +11,33 @@ use super::maintenance::begin_hand_over;
 use crate::http::Peer;
 use crate::http::cluster::cluster_operations::{not_movable_error, quorum_critical_error};
 use crate::http::prelude::*;
+
+/// Reloads the settings, as SIGHUP does.
+///
+/// Available only on the socket in the data directory. The response names the open `listeners`.
+#[cfg_attr(test, utoipa::path(post, path = "/api/reload", tag = "service"))]
+pub(crate) async fn reload(
+    State(node): State<Arc<Node>>,
+    Extension(peer): Extension<Peer>,
+) -> Reply {
+    require_socket(
+        &peer,
+        "the settings can only be reloaded through the data directory; run `menzil ctl --data-dir DIR reload`",
+    )?;
+    let mut stopping = node.stopping.subscribe();
+    let outcome = tokio::select! {
+        Ok(outcome) = node.reloads.request() => outcome,
+        _ = stopping.wait_for(|stopping| *stopping) => Err("the server is stopping".to_owned()),
+    };
+    match outcome {
+        Ok(listeners) => ok(&json!({ "listeners": listeners })),
+        Err(reason) => Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "not_reloaded",
+            format!("the previous settings stay in effect: {reason}"),
+        )),
+    }
+}
 
 /// Starts a graceful shutdown.
 ///

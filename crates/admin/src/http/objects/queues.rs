@@ -15,7 +15,7 @@ use menzil_model::{Table, TableBuilder};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use self::storage::StorageCounter;
+use self::storage::StorageFields;
 use super::streams;
 use crate::ages::MessageAges;
 use crate::cluster_status::vhost_status;
@@ -67,7 +67,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         .iter()
         .map(|shard| replicas(&request.node, shard))
         .collect();
-    let storage_counter = StorageCounter::for_request(request);
+    let storage = &StorageFields::for_request(request);
 
     let mut items = Vec::new();
     let mut sort_keys = Vec::new();
@@ -80,7 +80,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
                 replicas,
                 queue,
                 rates,
-                storage_counter,
+                storage,
                 sort_key: None,
             })
         };
@@ -129,11 +129,17 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
         replicas: &replicas(node, shard),
         queue,
         rates,
-        storage_counter: StorageCounter::for_request(request),
+        storage: &StorageFields::for_request(request),
         sort_key: None,
     }
     .json();
 
+    // RabbitMQ has these two fields here even if no policy applies.
+    for field in ["policy", "operator_policy"] {
+        if object.get(field).is_none() {
+            extend_object(&mut object, json!({ field: null }));
+        }
+    }
     extend_object(&mut object, consumer_fields(request, shard, name));
     let warnings = pause_warnings(queue);
     if !warnings.is_empty() {
@@ -309,7 +315,7 @@ struct Item<'a> {
     replicas: &'a Value,
     queue: &'a QueueView,
     rates: &'a Rates<'a>,
-    storage_counter: Option<StorageCounter>,
+    storage: &'a StorageFields<'a>,
     /// The value of the field that the request sorts by.
     sort_key: Option<&'a Value>,
 }
@@ -344,13 +350,12 @@ impl ListItem for Item<'_> {
                 json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),
             );
         }
-        let is_replicated = self.queue.definition.durable && !self.queue.definition.exclusive;
-        if is_replicated {
-            extend_object(&mut object, self.replicas.clone());
+        extend_object(&mut object, replica_fields(self));
+        if self.queue.kind == "quorum" {
+            let waiting = self.queue.waiting_dead_letters;
+            extend_object(&mut object, json!({ "messages_dlx": waiting }));
         }
-        if let Some(storage_counter) = self.storage_counter {
-            storage_counter.add_fields(&mut object, self.shard, self.queue);
-        }
+        self.storage.add(&mut object, self.shard, self.queue);
         self.rates.add_fields(
             &mut object,
             ObjectMetrics::from_queue(self.shard.id, self.queue),
@@ -371,6 +376,19 @@ impl ListItem for Item<'_> {
         }
         let metrics = ObjectMetrics::from_queue(self.shard.id, self.queue);
         self.rates.field(&metrics, path)
+    }
+}
+
+/// As in RabbitMQ, a quorum queue or a stream has these fields on a single node too.
+fn replica_fields(item: &Item<'_>) -> Value {
+    let definition = &item.queue.definition;
+    if item.replicas.is_null() && item.queue.kind != "classic" {
+        let node = host::node_name();
+        json!({ "leader": node, "members": [node], "online": [node] })
+    } else if definition.durable && !definition.exclusive {
+        item.replicas.clone()
+    } else {
+        Value::Null
     }
 }
 
@@ -417,7 +435,7 @@ type FieldGetter = (&'static str, fn(&Item<'_>) -> Value);
 
 /// The fields that can be computed separately, so that sorting 50,000 queues by one of them is
 /// cheap.
-const SIMPLE_FIELDS: [FieldGetter; 18] = [
+const SIMPLE_FIELDS: [FieldGetter; 20] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
@@ -427,6 +445,8 @@ const SIMPLE_FIELDS: [FieldGetter; 18] = [
     ("auto_delete", |item| {
         item.queue.definition.auto_delete.into()
     }),
+    ("internal", |_| false.into()),
+    ("internal_owner", |_| false.into()),
     ("on_hold", |item| item.queue.is_on_hold.into()),
     ("exclusive", |item| item.queue.definition.exclusive.into()),
     ("consumers", |item| item.queue.consumers.into()),

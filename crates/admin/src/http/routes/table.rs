@@ -554,6 +554,8 @@ routes! {
         GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local, Reads, Plain, 1;
         PUT "/api/watermarks" => watermarks::set_watermarks, Administrator, Local,
             Changes(audit("node.watermarks.set").with_fields(fields::WATERMARKS)), Plain, 1;
+        POST "/api/reload" => process::reload, Administrator, Local,
+            Changes(audit("node.reloaded")), Plain, 1;
         POST "/api/stop" => process::stop, Administrator, Local,
             Changes(final_audit("node.stopped").with_fields(fields::FORCE)), Plain, 1;
         PUT "/api/log-level" => process::set_log_level, Administrator, Local,

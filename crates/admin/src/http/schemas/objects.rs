@@ -11,11 +11,12 @@ pub(crate) struct Queue {
     name: String,
     vhost: String,
     node: String,
-    /// The node that leads its virtual host. Only for replicated queues: durable ones in a cluster.
+    /// The node that leads its virtual host. Only for quorum queues, streams, and durable queues in
+    /// a cluster, as are the following two fields.
     leader: Option<String>,
-    /// The nodes with a voting replica. Only for replicated queues.
+    /// The nodes with a voting replica.
     members: Option<Vec<String>>,
-    /// The members that are reachable and have caught up. Only for replicated queues.
+    /// The members that are reachable and have caught up.
     online: Option<Vec<String>>,
     /// `running` or `paused`.
     state: String,
@@ -24,6 +25,10 @@ pub(crate) struct Queue {
     durable: bool,
     auto_delete: bool,
     exclusive: bool,
+    /// Always false.
+    internal: bool,
+    /// Always false.
+    internal_owner: bool,
     /// Whether the queue's expiry and automatic deletion are suspended, because of a lost
     /// permission or a shovel or federation link.
     on_hold: Option<bool>,
@@ -56,7 +61,7 @@ pub(crate) struct Queue {
     message_bytes: u64,
     message_bytes_ready: u64,
     message_bytes_unacknowledged: u64,
-    /// Messages that survive a restart. Absent if unknown, as are the following five fields.
+    /// Messages that survive a restart. Absent if unknown, as are the following seven fields.
     messages_persistent: Option<u64>,
     message_bytes_persistent: Option<u64>,
     /// Messages whose bodies the queue holds in memory.
@@ -64,6 +69,13 @@ pub(crate) struct Queue {
     messages_ready_ram: Option<u64>,
     messages_unacknowledged_ram: Option<u64>,
     message_bytes_ram: Option<u64>,
+    /// Messages whose bodies are only on disk.
+    messages_paged_out: Option<u64>,
+    message_bytes_paged_out: Option<u64>,
+    /// Messages that wait for their dead-letter target. Only for quorum queues.
+    messages_dlx: Option<u64>,
+    /// The `timestamp` property of the first message. A list has it for at most 1,000 queues.
+    head_message_timestamp: Option<u64>,
     /// The memory that the queue uses, in bytes.
     memory: u64,
     /// The offset of the oldest message. Only for streams.

@@ -51,6 +51,14 @@ pub(in crate::config) fn translate(
     }
     translate_limits(&mut file.global, &mut out)?;
     translate_storage(&mut file.global, &mut out)?;
+    // Clients subscribe to the log's topics mainly to learn of connections.
+    let logs_connections = file
+        .global
+        .take("connection_messages")
+        .map(|entry| !entry.is_false());
+    if logs_connections.unwrap_or(out.table.contains_key("log_mqtt_topics")) {
+        out.push("log_levels", "connection=debug");
+    }
     if let Some(entry) = file.global.take("clientid_prefixes") {
         out.set("mqtt_client_id_prefix", entry.value.as_str(), &entry)?;
     }

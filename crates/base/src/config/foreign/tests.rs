@@ -282,7 +282,7 @@ fn keys_without_effect_are_reported_once() {
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
-            "f:2: log_dest has no effect: Menzil writes one log in its own format, to standard error and to a file",
+            "f:2: log_dest has no effect: Menzil writes one log in its own format, to standard error, a file and topics",
             "f:5: local_username has no effect: only its topic lines restrict a bridge",
         ]
     );
@@ -296,7 +296,6 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "http_dispatch.auth_backends.1 = amqp",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
         "psk_file a",
-        "websockets_origin https://a.example",
     ] {
         let error = load(&[("f", &format!("# comment\n{line}"))], "").unwrap_err();
         assert!(

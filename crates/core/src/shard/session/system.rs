@@ -59,11 +59,23 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let sessions = &mut self.sessions;
-        let previous = sessions.system.insert(topic.into(), value.into());
-        if previous.as_deref() == Some(value) {
-            return;
+        let previous = self.sessions.system.insert(topic.into(), value.into());
+        if previous.as_deref() != Some(value) {
+            self.publish_system_message(now, topic, value, log, effects);
         }
+    }
+
+    /// Publishes a message under `$SYS/` that later subscribers do not get.
+    #[doc(hidden)]
+    pub fn publish_system_message(
+        &mut self,
+        now: u64,
+        topic: &str,
+        value: &str,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let sessions = &mut self.sessions;
         let mut route = sessions.system_route(topic);
         self.ingest.find_ingest_queues_by_topic(
             topic.as_bytes(),

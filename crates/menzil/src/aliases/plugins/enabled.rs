@@ -17,32 +17,15 @@ use crate::cli::ServerArguments;
 
 const PATH_VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 
-/// Selects the settings of a listener without and with TLS.
-type Addresses = fn(&Settings) -> [&Address; 2];
-
-/// The plugins that need a listener.
-const LISTENERS: [(&str, Addresses); 7] = [
-    ("rabbitmq_management", |settings| {
-        [&settings.http, &settings.http_tls]
-    }),
-    ("rabbitmq_mqtt", |settings| {
-        [&settings.mqtt, &settings.mqtt_tls]
-    }),
-    ("rabbitmq_stomp", |settings| {
-        [&settings.stomp, &settings.stomp_tls]
-    }),
-    ("rabbitmq_web_stomp", |settings| {
-        [&settings.stomp_ws, &settings.stomp_wss]
-    }),
-    ("rabbitmq_stream", |settings| {
-        [&settings.stream, &settings.stream_tls]
-    }),
-    ("rabbitmq_web_mqtt", |settings| {
-        [&settings.mqtt_ws, &settings.mqtt_wss]
-    }),
-    ("rabbitmq_prometheus", |settings| {
-        [&settings.metrics, &settings.metrics_tls]
-    }),
+/// The plugins that need a listener, each with its settings without and with TLS.
+const LISTENERS: [(&str, [&str; 2]); 7] = [
+    ("rabbitmq_management", ["http", "http_tls"]),
+    ("rabbitmq_mqtt", ["mqtt", "mqtt_tls"]),
+    ("rabbitmq_stomp", ["stomp", "stomp_tls"]),
+    ("rabbitmq_web_stomp", ["stomp_ws", "stomp_wss"]),
+    ("rabbitmq_stream", ["stream", "stream_tls"]),
+    ("rabbitmq_web_mqtt", ["mqtt_ws", "mqtt_wss"]),
+    ("rabbitmq_prometheus", ["metrics", "metrics_tls"]),
 ];
 
 /// The content of the `enabled_plugins` file, and its effect on the listeners.
@@ -118,7 +101,7 @@ impl EnabledPlugins {
         }
     }
 
-    /// The plugins whose listener opens or closes at the next start.
+    /// The plugins whose listener the change opens or closes.
     pub(super) fn changed_listeners(&self, after: &Self) -> impl Iterator<Item = &'static str> {
         let plugins = LISTENERS.into_iter().map(|(plugin, _)| plugin);
         plugins.filter(move |name| {
@@ -171,9 +154,20 @@ fn plugins_with_listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str>
         None if has_file => return BTreeSet::new(),
         None => Settings::default(),
     };
+    let listeners = settings.listeners().unwrap_or_default();
+    let open: Vec<_> = listeners
+        .iter()
+        .filter(|listener| listener.address != Address::off())
+        .map(|listener| listener.name.as_str())
+        .collect();
+    plugins_of_listeners(&open)
+}
+
+/// Returns the plugins to which the named listeners belong.
+pub(super) fn plugins_of_listeners(names: &[&str]) -> BTreeSet<&'static str> {
     LISTENERS
         .iter()
-        .filter(|(_, addresses)| addresses(&settings) != [&Address::off(); 2])
+        .filter(|(_, settings)| settings.iter().any(|setting| names.contains(setting)))
         .map(|(plugin, _)| *plugin)
         .collect()
 }

@@ -194,6 +194,17 @@ impl Batch<'_> {
         shard.set_system_topic(effects.now_ms, (topic, value), log, &mut effects);
     }
 
+    /// Publishes a message under `$SYS/` that is not retained.
+    pub(crate) fn publish_sys_message(
+        &mut self,
+        topic: &str,
+        text: &str,
+        flush_list: &mut FlushList,
+    ) {
+        let (shard, mut effects, log) = self.parts(flush_list);
+        shard.publish_system_message(effects.now_ms, topic, text, log, &mut effects);
+    }
+
     /// Applies one imported definition, and returns whether it changed anything. The caller has
     /// reserved the disk space, so a full disk refuses nothing.
     pub fn apply_definition(

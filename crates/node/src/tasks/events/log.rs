@@ -1,4 +1,5 @@
-//! Publishes the node's log to `amq.rabbitmq.log`, through the leader of its virtual host.
+//! Publishes the node's log to `amq.rabbitmq.log`, through the leader of its virtual host, and to
+//! mosquitto's topics under `$SYS/broker/log/`.
 //!
 //! Invariant: a line is published at most once, and one that may be lost counts as a dropped trace.
 
@@ -15,6 +16,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::driver::Node;
+use crate::driver::shard_driver::{FlushList, ShardDriver};
 use crate::feature_level;
 
 const SERVICE: &str = "log-lines";
@@ -52,6 +54,29 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
             } else if !try_forward(&node, vhost, &lines).await {
                 count_dropped(&node, lines.lines.len() as u64);
             }
+            tokio::time::sleep(BATCH_PAUSE).await;
+        }
+    };
+    node.until_stopped(publishing).await;
+}
+
+/// Publishes this node's log lines to the `$SYS` tree of a virtual host that it leads.
+pub(in crate::tasks) async fn publish_topics_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
+    let mut receiver = log::subscribe();
+    let publishing = async {
+        while let Some(batch) = next_lines(&node, &mut receiver).await {
+            let mut flush_list = FlushList::new();
+            for (level, line) in &batch.lines {
+                // Connections are logged at the debug level, and are notices in mosquitto.
+                let topic = match level {
+                    LogLevel::Error => "$SYS/broker/log/E",
+                    LogLevel::Warn => "$SYS/broker/log/W",
+                    LogLevel::Info | LogLevel::Debug => "$SYS/broker/log/N",
+                };
+                let mut batch = shard.batch(&node);
+                batch.publish_sys_message(topic, line.trim_end(), &mut flush_list);
+            }
+            node.flush(&mut flush_list);
             tokio::time::sleep(BATCH_PAUSE).await;
         }
     };

@@ -1,71 +1,58 @@
-//! The fields of a queue that count its persistent messages and those in memory.
+//! The fields of a queue that describe its stored messages.
 
 use menzil_core::QueueView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde_json::{Value, json};
 
 use crate::http::request::read_request::{ReadRequest, extend_object};
+use crate::queue_storage::StorageCounter;
 
-#[derive(Clone, Copy)]
-pub(super) struct StorageCounter {
-    /// Whether the node has paged any messages out to disk.
-    may_be_paged: bool,
+/// Computes only the fields that the request selects, because they need the shard's lock.
+pub(super) struct StorageFields<'a> {
+    counter: StorageCounter<'a>,
+    has_counts: bool,
+    has_head_timestamp: bool,
 }
 
-impl StorageCounter {
-    /// Creates a counter, or returns `None` if the request selects none of the storage fields.
-    pub(super) fn for_request(request: &ReadRequest) -> Option<Self> {
+impl<'a> StorageFields<'a> {
+    pub(super) fn for_request(request: &'a ReadRequest) -> Self {
         let columns = request.query.text("columns");
-        let is_wanted = columns
-            .is_none_or(|columns| columns.contains("_ram") || columns.contains("_persistent"));
-        is_wanted.then(|| Self {
-            may_be_paged: request.node.pager.usage().used_bytes > 0,
-        })
-    }
-
-    /// Adds the fields whose values are known.
-    pub(super) fn add_fields(self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
-        let count = queue.ready + queue.unsettled;
-        if count == 0 {
-            // All counts of an empty queue are 0, so the virtual host need not be locked.
-            add_persistent(object, 0, 0);
-            add_in_memory(object, 0, 0, 0);
-        } else {
-            let name = queue.definition.name.as_bytes();
-            let storage = shard
-                .inspect(|shard| shard.view_queue_storage(name, self.may_be_paged))
-                .unwrap_or_default();
-            if let Some(persistent) = storage.persistent {
-                add_persistent(object, persistent.count, persistent.bytes);
-            }
-            if let Some((ready, unacknowledged)) = storage.in_memory {
-                add_in_memory(
-                    object,
-                    ready.count,
-                    unacknowledged.count,
-                    ready.bytes + unacknowledged.bytes,
-                );
-            }
-        }
-
-        // Every message of a quorum queue or a stream is persistent.
-        if queue.kind != "classic" {
-            add_persistent(object, count, queue.ready_bytes + queue.unsettled_bytes);
+        let selects = |part| columns.is_none_or(|columns| columns.contains(part));
+        Self {
+            counter: StorageCounter::new(&request.node),
+            has_counts: ["_ram", "_persistent", "_paged_out"]
+                .into_iter()
+                .any(selects),
+            has_head_timestamp: selects("head_message_timestamp"),
         }
     }
-}
 
-fn add_persistent(object: &mut Value, count: u64, bytes: u64) {
-    let fields = json!({ "messages_persistent": count, "message_bytes_persistent": bytes });
-    extend_object(object, fields);
-}
-
-fn add_in_memory(object: &mut Value, ready: u64, unacknowledged: u64, bytes: u64) {
-    let fields = json!({
-        "messages_ram": ready + unacknowledged,
-        "messages_ready_ram": ready,
-        "messages_unacknowledged_ram": unacknowledged,
-        "message_bytes_ram": bytes,
-    });
-    extend_object(object, fields);
+    /// Adds the counts that are known. As in RabbitMQ, a missing timestamp is null.
+    pub(super) fn add(&self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
+        if self.has_head_timestamp && queue.stream.is_none() {
+            let timestamp = self.counter.head_timestamp(shard, queue);
+            extend_object(object, json!({ "head_message_timestamp": timestamp }));
+        }
+        if !self.has_counts {
+            return;
+        }
+        let stored = self.counter.count(shard, queue);
+        let counts = [
+            ("messages_persistent", stored.persistent),
+            ("message_bytes_persistent", stored.persistent_bytes),
+            ("messages_ram", stored.in_memory),
+            ("messages_ready_ram", stored.ready_in_memory),
+            (
+                "messages_unacknowledged_ram",
+                stored.unacknowledged_in_memory,
+            ),
+            ("message_bytes_ram", stored.in_memory_bytes),
+            ("messages_paged_out", stored.paged_out),
+            ("message_bytes_paged_out", stored.paged_out_bytes),
+        ];
+        let known = counts
+            .into_iter()
+            .filter_map(|(name, count)| Some((name, count?)));
+        extend_object(object, known.collect());
+    }
 }

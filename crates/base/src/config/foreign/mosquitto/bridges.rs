@@ -62,6 +62,10 @@ pub(super) fn add_entry(
             out.report_ignored(entry, STAYS_CONNECTED);
             return Ok(());
         }
+        "start_type" if entry.first_word() == "manual" => {
+            out.report_ignored(entry, "the bridge starts with the server");
+            return Ok(());
+        }
         "start_type" | "bridge_protocol_version" | "bridge_tls_version" | "bridge_bind_address" => {
             (key, entry.first_word().into())
         }

@@ -70,7 +70,6 @@ const REFUSED: &[(&[&str], &str)] = &[
      "it loads no plugins; use password_file and acl_file, dynamic security, or an \
       authentication backend"),
     (&["psk_file", "psk_hint"], "it has no pre-shared keys; use certfile and keyfile"),
-    (&["websockets_origin"], "remove the key, and check the origin in a proxy"),
     (&["proxy_protocol_v2_require_tls"], "remove the key, and require TLS in the proxy"),
     (&["tls_engine", "tls_engine_kpass_sha1"], "it reads keys only from files; remove the key"),
 ];
@@ -81,10 +80,9 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["autosave_interval", "autosave_on_changes", "persistence_file", "retained_persistence",
        "store_clean_interval"],
      "Menzil writes each change to its journal"),
-    (&["log_dest", "log_facility", "log_timestamp", "log_timestamp_format", "websockets_log_level",
-       "connection_messages"],
-     "Menzil writes one log in its own format, to standard error and to a file"),
-    (&["user", "pid_file"], "set the user and track the process in the service manager"),
+    (&["log_dest", "log_facility", "log_timestamp", "log_timestamp_format", "websockets_log_level"],
+     "Menzil writes one log in its own format, to standard error, a file and topics"),
+    (&["user"], "only the drop-in image applies it; set the user in the service manager"),
     (&["allow_duplicate_messages"], "a client gets one copy for overlapping subscriptions"),
     (&["memory_limit"], "set MENZIL_MEMORY_HIGH_WATERMARK instead"),
     (&["set_tcp_nodelay"], "it is always set"),

@@ -224,6 +224,13 @@ impl Listener {
         options.insert("anonymous".into(), anonymous.into());
         options.insert("unverified_users".into(), accepts_unverified_users.into());
 
+        let origins = entries.take("websockets_origin");
+        let origins: Vec<_> = origins
+            .iter()
+            .flat_map(|entry| entry.value.split_whitespace())
+            .collect();
+        options.insert("ws_origins".into(), origins.into());
+
         take_client_id_options(entries, &mut options)?;
         take_limits(entries, &mut options, out)?;
         let connections_max = take_connections_max(entries, out)?;

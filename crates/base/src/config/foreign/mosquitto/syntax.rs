@@ -101,6 +101,13 @@ impl File {
             return Err(entry.error("write the key, a space and the value"));
         }
 
+        // This key can be repeated, so its values are joined.
+        if entry.key == "websockets_origin"
+            && let Some(earlier) = self.listeners.last().and_then(|last| last.get(&entry.key))
+        {
+            entry.value = format!("{} {}", earlier.value, entry.value);
+        }
+
         match (entry.key.as_str(), scope) {
             ("listener", _) => {
                 let mut listener = Entries::default();
@@ -125,6 +132,10 @@ impl File {
             }
             ("log_type", _) => out.report_ignored(&entry, "set MENZIL_LOG_LEVEL to log less"),
             ("log_dest", _) if entry.first_word() == "stderr" => {}
+            ("log_dest", _) if entry.first_word() == "topic" => {
+                out.set("log_mqtt_topics", true, &entry)?;
+            }
+            ("pid_file", _) => out.set("pid_file", entry.value.as_str(), &entry)?,
             ("log_dest", _) if entry.first_word() == "file" => set_log_file(&entry, out)?,
             ("plugin" | "global_plugin" | "auth_plugin", _)
                 if entry.value.contains("dynamic_security.") =>

@@ -74,6 +74,9 @@ const IGNORED: &[(&[&str], &str)] = &[
        "stomp.num_acceptors.", "stomp.tcp_listen_options", "web_stomp.num_acceptors."],
      "Menzil chooses its own socket options"),
     (&["tracing.", "event_exchange."], "Menzil does not have this option"),
+    (&["default_policies.", "default_limits.", "runtime_parameters.", "queue_types.", "exchange_types.",
+       "management.cors.", "management.headers."],
+     "Menzil does not know this key; check its spelling"),
 ];
 
 /// Groups in which an unknown key stops the start, because any of their keys may be a restriction.
@@ -106,17 +109,14 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
 ];
 
-/// Groups whose keys are all translated or listed above, so that any other is a mistake.
-#[rustfmt::skip]
-const FULLY_KNOWN_GROUPS: &[&str] = &[
-    "default_permissions.", "default_policies.", "default_limits.", "runtime_parameters.",
-    "queue_types.", "exchange_types.", "management.restrictions.", "management.cors.",
-    "management.headers.", "stomp.",
-];
+/// Groups whose keys are all translated or listed above, so that any other is a mistake that may
+/// leave a permission too wide.
+const FULLY_KNOWN_GROUPS: &[&str] = &["default_permissions.", "management.restrictions."];
 
 /// The prefixes of built-in plugins. An unknown key with such a prefix has no effect, unless it may
 /// be a restriction.
-const PLUGINS: [&str; 6] = [
+const PLUGINS: [&str; 7] = [
+    "stomp.",
     "web_stomp.",
     "management.",
     "prometheus.",

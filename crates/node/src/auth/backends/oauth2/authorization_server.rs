@@ -1,5 +1,8 @@
 //! The client side of the authorization code flow, which the web console uses to log in.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use base64ct::{Base64, Encoding as _};
 use hyper::{StatusCode, Uri};
 use menzil_base::config::{OAuth2Settings, Settings};
@@ -8,12 +11,18 @@ use menzil_base::login::LoginRefused;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_base::{Secret, clock, log};
 use menzil_model::Name;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
 use super::key_set::{discovery_url, parse_secure_url};
 use crate::auth::backends::secret;
+
+/// How long the check of a redirect URI may delay a login.
+const REDIRECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const ACCEPTED_URIS_MAX: usize = 16;
 
 /// The endpoints that issue tokens, and how this broker identifies itself to them.
 pub struct AuthorizationServer {
@@ -23,6 +32,8 @@ pub struct AuthorizationServer {
     client_secret: Option<Secret>,
     discovery: Option<Uri>,
     endpoints: OnceCell<Endpoints>,
+    /// The redirect URIs that the server has accepted.
+    accepted_uris: Mutex<BTreeSet<String>>,
     http: HttpClient,
     limiter: RequestLimiter,
     log_limiter: RateLimiter,
@@ -125,11 +136,66 @@ impl AuthorizationServer {
             client_secret: client_secret.map(|text| Secret::new(text.trim())),
             discovery,
             endpoints: OnceCell::new_with(endpoints),
+            accepted_uris: Mutex::default(),
             limiter: RequestLimiter::new("oauth2", settings),
             http: super::http_client(settings, &config)?,
             log_limiter: RateLimiter::default(),
             settings: config,
         })
+    }
+
+    /// Returns the redirect URI for the console at `console_url`.
+    ///
+    /// With `rabbitmq_callback`, it has the path that RabbitMQ uses, so that a registration for
+    /// RabbitMQ stays valid. Release 0.2.0 used the console's URL, which is therefore returned if
+    /// the server accepts only that.
+    pub async fn redirect_uri(&self, console_url: &str) -> String {
+        if self.settings.rabbitmq_callback != Some(true) || !console_url.ends_with('/') {
+            return console_url.to_owned();
+        }
+        let callback = format!("{console_url}js/oidc-oauth/login-callback.html");
+        let candidates = [callback.as_str(), console_url];
+        // Only browsers may be able to reach the authorization endpoint.
+        let accepted = timeout(REDIRECT_CHECK_TIMEOUT, self.first_accepted(candidates)).await;
+        accepted.ok().flatten().unwrap_or(&callback).to_owned()
+    }
+
+    async fn first_accepted<'a>(&self, uris: [&'a str; 2]) -> Option<&'a str> {
+        let is_known = |uri: &&str| self.accepted_uris.lock().contains(*uri);
+        if let Some(uri) = uris.into_iter().find(is_known) {
+            return Some(uri);
+        }
+        for uri in uris {
+            if self.accepts_redirect_uri(uri).await {
+                let mut accepted = self.accepted_uris.lock();
+                if accepted.len() >= ACCEPTED_URIS_MAX {
+                    accepted.clear();
+                }
+                accepted.insert(uri.to_owned());
+                return Some(uri);
+            }
+        }
+        None
+    }
+
+    /// Begins a login that must not ask the user. The server then redirects with an error, but
+    /// only to a URI that is registered (RFC 6749 §4.1.2.1).
+    async fn accepts_redirect_uri(&self, uri: &str) -> bool {
+        let fields = [
+            ("client_id", self.client_id.as_str()),
+            ("response_type", "code"),
+            ("scope", "openid"),
+            ("prompt", "none"),
+            ("redirect_uri", uri),
+        ];
+        let request = async {
+            let endpoint = &self.endpoints().await?.authorization;
+            let url = with_query(endpoint, &encode_form(&fields, [])).parse()?;
+            // A failure here must not count as an outage of the token endpoint.
+            Ok(self.http.redirect_target(&url).await.ok().flatten())
+        };
+        let target = self.limiter.run(request).await.ok().flatten();
+        target.is_some_and(|target| target.split(['?', '#']).next() == Some(uri))
     }
 
     /// Returns the URL at which a browser logs in. `challenge` is the S256 hash of the code
