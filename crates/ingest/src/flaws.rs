@@ -45,8 +45,8 @@ pub struct Flaws {
     pub skipped_readings: FlawCounter,
     /// Whether the series wait for disk space.
     pub are_series_paused: bool,
-    /// The topics or devices whose late readings the series do not count.
-    pub late_devices: Vec<String>,
+    /// Some of the devices whose scattered readings the series have not counted.
+    pub scattered_devices: Vec<String>,
     /// When PostgreSQL was found to lack documents that it had stored.
     pub lost_documents_at: Option<Instant>,
     /// Since when alerts on readings have waited for a correction.

@@ -9,19 +9,17 @@
 //! cluster, the series of a majority must have counted it.
 
 pub(crate) mod budget;
-mod late_devices;
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::{Repeats, Series, Settings, SkippedReadings, State};
+use menzil_documents::series::{Clocks, Repeats, Series, Settings, SkippedReadings, State};
 use menzil_documents::sink::{Cursor, Retention};
 use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 
 use self::budget::DiskBudget;
-use self::late_devices::LateDeviceSearch;
 use crate::alerts::writer::AlertWriter;
 use crate::writer::Target;
 
@@ -51,7 +49,9 @@ pub(crate) struct SeriesWriter {
     budget: DiskBudget,
     /// Whether the backfill waits for disk space.
     is_paused: bool,
-    late_devices: LateDeviceSearch,
+    clocks: Clocks,
+    /// The scattered readings that were left unmarked since the series last caught up.
+    uncounted_scattered: usize,
     /// Since when the backfill counts the rest of a batch that was too much for one transaction.
     finishing_since: Option<Instant>,
     /// The documents that have been stored since then, including that batch.
@@ -109,7 +109,6 @@ impl SeriesWriter {
             self.repeats = None;
             // The new rules may leave out the readings that did not fit.
             self.budget = DiskBudget::default();
-            self.late_devices = LateDeviceSearch::default();
             target.start_replication();
         }
         self.settings = settings;
@@ -241,20 +240,14 @@ impl SeriesWriter {
             self.budget.end_backfill();
         }
         self.is_paused = self.is_backfilling(cursor) && !has_counted;
-        if self.is_paused
-            && self.supports_exclusions()
-            && let Some(state) = self.late_devices.search_waiting(target, cursor)?
-        {
-            self.record_exclusion(target, state);
-        }
         if !self.can_backfill(cursor) {
             self.finishing_since = None;
             self.burst_documents = 0;
         }
         target.with_flaws(|flaws| {
             flaws.are_series_paused = self.is_paused;
-            let devices = self.state.iter().flat_map(State::late_devices);
-            flaws.late_devices = match self.settings {
+            let devices = self.state.iter().flat_map(State::scattered_devices);
+            flaws.scattered_devices = match self.settings {
                 Some(_) => devices.cloned().collect(),
                 None => Vec::new(),
             };
@@ -262,23 +255,25 @@ impl SeriesWriter {
         Ok(has_counted)
     }
 
-    /// The settings have rules once no member runs release 0.3.0, which has no exclusions.
-    fn supports_exclusions(&self) -> bool {
-        self.settings
-            .as_ref()
-            .is_some_and(|settings| settings.rules.is_some())
-    }
-
-    /// Takes a state in which the late readings of a further device are excluded.
-    fn record_exclusion(&mut self, target: &Target<'_>, state: State) {
-        target.warn(
-            "the late readings of a device would fill the disk with rollups, so they are no longer \
-             counted; `menzil doctor` names the device",
-        );
-        self.state = Some(state);
-        self.is_paused = false;
-        self.budget.end_backfill();
-        target.start_replication();
+    /// Marks the documents with scattered times, unless their rollups fit with room to spare. Once
+    /// stored without the mark, they would have to be counted before any later document.
+    fn mark_scattered(&mut self, target: &Target<'_>, rows: &mut Cow<'_, [Row]>, from: Cursor) {
+        let Some(state) = &self.state else {
+            return;
+        };
+        if !target.ingest.store.is_sqlite() {
+            return;
+        }
+        if state.counted_id >= from.last_id {
+            self.uncounted_scattered = 0;
+        }
+        let scattered = self.clocks.examine(rows, state);
+        let updates = self.uncounted_scattered + scattered.readings;
+        if scattered.readings == 0 || DiskBudget::fits_without_throttling(target, updates) {
+            self.uncounted_scattered = updates;
+        } else {
+            scattered.mark(rows);
+        }
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
@@ -302,10 +297,11 @@ impl SeriesWriter {
         if settings.drops_repeats && self.repeats.is_none() {
             self.repeats = Some(Repeats::load(series, settings, &[])?);
         }
-        let rows = match &mut self.repeats {
+        let mut rows = match &mut self.repeats {
             Some(repeats) => repeats.mark(rows),
             None => Cow::Borrowed(rows),
         };
+        self.mark_scattered(target, &mut rows, from);
         let (state, skipped) = self
             .budget
             .track_append(target, &rows, || series.append(&rows, from, to))?;
@@ -315,16 +311,7 @@ impl SeriesWriter {
         if self.finishing_since.is_some() {
             self.burst_documents += rows.len() as u64;
         }
-        // The rows are stored, so the search must not fail the append. The next one repeats it.
-        let changed = if self.budget.has_share() && self.supports_exclusions() {
-            self.late_devices.observe(target, &rows, &state).ok()
-        } else {
-            None
-        };
         self.record_progress(target, state, &skipped);
-        if let Some(state) = changed.flatten() {
-            self.record_exclusion(target, state);
-        }
         Ok(())
     }
 

@@ -44,6 +44,9 @@ const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The time between two checks of the retention while nothing is written.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often the cursor is compared with PostgreSQL's, which may have been restored meanwhile.
+const CURSOR_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The maximum number of deletion statements in one trim. That many statements remove more than a
 /// batch adds, without delaying the next batch for long.
 const DELETIONS_PER_TRIM_MAX: usize = 16;
@@ -75,6 +78,7 @@ pub(crate) struct Writer {
     last_settled_sequence: u64,
     /// When retention was last applied completely, or `None` if more may have to be deleted.
     trimmed_at: Option<Instant>,
+    cursor_checked_at: Option<Instant>,
     series: SeriesWriter,
     space: SpaceShare,
     recorder: RuleRecorder,
@@ -85,8 +89,8 @@ impl Writer {
     /// Stores some batches, if there are any. Returns whether more is to be done at once.
     pub(crate) fn write_batches(&mut self, target: &Target<'_>) -> Result<bool, Error> {
         let mut cursor = match self.cursor.take() {
-            Some(cursor) => cursor,
-            None => self.open(target)?,
+            Some(cursor) if self.is_current(target, cursor)? => cursor,
+            Some(_) | None => self.open(target)?,
         };
         let do_alerts_wait = !self.corrector.is_confirmed() && target.has_alerts();
         target.with_flaws(|flaws| {
@@ -185,6 +189,16 @@ impl Writer {
         }
         self.space.check()?;
         Ok(false)
+    }
+
+    /// Whether the sink is still at the cursor. Only a write would show that otherwise.
+    fn is_current(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
+        let checked_at = self.cursor_checked_at.get_or_insert_with(Instant::now);
+        if target.ingest.store.is_sqlite() || checked_at.elapsed() < CURSOR_CHECK_INTERVAL {
+            return Ok(true);
+        }
+        *checked_at = Instant::now();
+        Ok(target.sink.open_collection(&target.backlog.collection)? == cursor)
     }
 
     /// Stores a batch while another thread reads and converts the next one.

@@ -29,7 +29,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
             skip_finding(name, &flaws),
             clock_finding(name, &flaws),
             combine(
-                late_devices_finding(name, &flaws),
+                scattered_times_finding(name, &flaws),
                 series_limit_finding(name, &flaws),
             ),
             match withheld {
@@ -211,24 +211,22 @@ fn combine(first: Option<Finding>, second: Option<Finding>) -> Option<Finding> {
         })
 }
 
-fn late_devices_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
-    let devices = &flaws.late_devices;
-    if devices.is_empty() {
+fn scattered_times_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
+    if flaws.scattered_devices.is_empty() {
         return None;
     }
-    let named: Vec<_> = devices.iter().take(NAMED_MAX).map(quoted).collect();
+    let named: Vec<_> = flaws.scattered_devices.iter().map(quoted).collect();
     let text = format!(
-        "The series of collection {} no longer count readings that are more than a day late from {}: \
-         {}. Their rollups were filling the disk, and would have stopped the other devices. \
-         Their documents are stored until the retention deletes them.",
+        "The series of collection {} have left out readings of devices whose clocks jump by months, \
+         such as {}. Their rollups would have filled the disk and stopped the other devices. Their \
+         documents have the field `_scattered_time`, and are stored until the retention deletes them.",
         quoted(name),
-        format_count(devices.len() as u64, "device"),
         named.join(", ")
     );
     let fix = "If these times are wrong, correct the clocks or set the rule's `max_lateness_seconds`, \
                and remove the readings with `menzil documents delete-readings` and `delete-series`. \
                Otherwise, add disk space. Then run `menzil documents rebuild-series`, which counts all \
-               remaining documents and ends this limit.";
+               remaining documents and ends this finding.";
     Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
 }
 

@@ -56,9 +56,18 @@ impl Pack {
         }
 
         let name = format!("{}{}", base.name, own.name);
+        let is_unseparated = !base.name.is_empty()
+            && !base.name.ends_with(['/', ':'])
+            && !own.name.is_empty()
+            && !own.name.contains(['/', ':']);
         let (device, field) = match unit {
             // Records that share a name can differ only in their unit (section 5.1.3).
             Some(unit) if own.name.is_empty() => (name.trim_end_matches(['/', ':']), unit),
+            // The base name ends where the record's own name begins, also without a separator.
+            Some(_) | None if is_unseparated => (
+                base.name.trim_end_matches(['.', '-', '_']),
+                own.name.as_str(),
+            ),
             Some(_) | None => name.rsplit_once(['/', ':']).unwrap_or(("", &name)),
         };
         let mut seconds = base.time.unwrap_or(0.0) + own.time.unwrap_or(0.0);

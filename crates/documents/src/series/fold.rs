@@ -12,7 +12,7 @@ use super::arrivals::Arrival;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
 use super::tables::{Entry, RollupRow, Tables};
-use super::{late_devices, readings, repeats};
+use super::{readings, repeats, scattered};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -79,7 +79,7 @@ struct PendingSeries {
     field: String,
     /// The summaries of the series' quarter hours. There are none if all its readings are left out.
     summaries: Vec<Summary>,
-    /// The first reading, if it is excluded. It is counted if the series does not exist, because
+    /// The first reading, if its time is scattered. It is counted if the series does not exist, because
     /// alerts need one.
     excluded_first: Option<Summary>,
     /// The last document that contributed a reading.
@@ -192,7 +192,7 @@ impl Aggregator {
         if is_repeat && self.state.alerts().is_none() {
             return;
         }
-        let is_excluded = !is_repeat && late_devices::is_excluded(row, &self.state);
+        let is_excluded = !is_repeat && scattered::is_marked(row, &self.state);
         let is_left_out = is_repeat || is_excluded;
         let time = self.collect_values(row);
         if !is_left_out
@@ -202,6 +202,7 @@ impl Aggregator {
             self.first_time = Some(time);
         }
         if is_excluded {
+            self.state.add_scattered_device(row);
             self.keep_first_values(row, time);
         }
         self.summarize_values(row, time, is_left_out);
@@ -216,7 +217,7 @@ impl Aggregator {
                 let id = Arrival::from_row(row).id;
                 pending
                     .excluded_first
-                    .get_or_insert(Summary::from_reading(Reading { value, time, id }));
+                    .get_or_insert_with(|| Summary::from_reading(Reading { value, time, id }));
             }
         }
     }

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::reading_rule::ReadingRule;
 use super::state::State;
-use super::{late_devices, repeats};
+use super::{repeats, scattered};
 use crate::document::leaves::{self, Leaf, PRINTED_NUMBER_BYTES_MAX, SHORT_ARRAY_MAX};
 use crate::document::{Row, senml};
 use crate::time;
@@ -98,13 +98,13 @@ pub(super) fn visit(
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let reader = DocumentReader::from_state(row, state);
-    if repeats::is_marked(row, state) || late_devices::is_excluded(row, state) {
+    if repeats::is_marked(row, state) || scattered::is_marked(row, state) {
         return reader.scan(path_buffer, &mut |_, _| {}, None);
     }
     reader.scan(path_buffer, each, None)
 }
 
-/// Like [`visit`], but includes repeats and excluded late readings, which alerts need.
+/// Like [`visit`], but includes repeats and scattered readings, which alerts need.
 pub(super) fn visit_all(
     row: &Row,
     state: &State,

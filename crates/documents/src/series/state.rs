@@ -4,10 +4,11 @@
 //! for one period, and a resolution is a length of that period. A document is counted once its
 //! readings are in the rollups.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::alerts::AlertState;
-use super::late_devices::Exclusions;
 use super::limits::EarlierLimits;
 use super::reading_rule::{ReadingRule, RuleHistory};
 
@@ -60,9 +61,12 @@ pub(super) struct Details {
     /// Whether documents may have been marked as repeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) skips_repeats: bool,
-    /// The devices whose late readings are not counted.
-    #[serde(default, skip_serializing_if = "Exclusions::is_empty")]
-    pub(super) exclusions: Exclusions,
+    /// The document after which those that are marked as scattered are not counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) scattered_after: Option<u64>,
+    /// Some devices of such documents.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) scattered_devices: BTreeSet<String>,
     /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
     /// The earliest and the latest time of a reading.
@@ -116,9 +120,11 @@ impl State {
         }
         self.details.series_max = settings.series_max;
         self.details.skips_repeats |= settings.drops_repeats;
-        // The settings have rules once no member runs release 0.3.0, which has no shares.
+        // The settings have rules once no member runs release 0.3.0, which has no shares and
+        // counts scattered readings.
         if settings.rules.is_some() {
             self.details.shares_after.get_or_insert(self.counted_id);
+            self.details.scattered_after.get_or_insert(0);
         }
         self.has_gap = false;
     }
@@ -128,8 +134,9 @@ impl State {
     pub(super) fn reinterpret(&mut self, settings: &Settings, last_id: u64) {
         self.details.time_fields = vec![(0, settings.time_fields.clone())];
         self.details.skips_repeats = settings.drops_repeats;
-        self.details.exclusions.clear();
+        self.details.scattered_devices.clear();
         if let Some(rules) = &settings.rules {
+            self.details.scattered_after = Some(last_id);
             self.details.rules.replace(rules, last_id);
         }
     }
@@ -148,9 +155,10 @@ impl State {
         self.details.series_max = source.details.series_max;
         self.details.shares_after = source.details.shares_after;
         self.details.skips_repeats = source.details.skips_repeats;
+        self.details.scattered_after = source.details.scattered_after;
         self.details
-            .exclusions
-            .clone_from(&source.details.exclusions);
+            .scattered_devices
+            .clone_from(&source.details.scattered_devices);
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
         self.details

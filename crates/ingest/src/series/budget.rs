@@ -13,7 +13,7 @@ use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_model::Name;
 use menzil_node::driver::Node;
-use menzil_node::resources::monitor::watermarks::disk_headroom;
+use menzil_node::resources::monitor::watermarks::{disk_headroom, disk_throttling_margin};
 
 use crate::Ingest;
 use crate::cluster::Leader;
@@ -67,9 +67,11 @@ impl DiskBudget {
         self.reused_bytes = self.reused_bytes.min(bytes);
     }
 
-    /// Whether the disk is so short that only a share applies.
-    pub(super) fn has_share(&self) -> bool {
-        self.used_share_bytes.is_some()
+    /// Whether these updates leave so much space that no publisher is throttled for it.
+    pub(super) fn fits_without_throttling(target: &Target<'_>, updates: usize) -> bool {
+        let usable_bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
+        let margin_bytes = disk_throttling_margin(&target.ingest.node);
+        usable_bytes.saturating_sub(margin_bytes) / UPDATE_BYTES >= updates as u64
     }
 
     fn reusable_bytes(&self) -> u64 {

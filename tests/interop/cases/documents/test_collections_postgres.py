@@ -128,6 +128,18 @@ def test_a_locked_table_delays_only_its_collection(node, postgres, until):
     until(lambda: own.api().request("POST", "collections/%2F/locked/count", {}).json == {"count": 3})
 
 
+def test_an_idle_collection_notices_that_its_database_was_restored(node, postgres, until):
+    own = node(ingest="t:c", ingest_url=postgres.url)
+    own.mqtt().publish("t", b"1", 1)
+    assert values(own, "c") == [1]
+    postgres.psql("create table earlier as select * from menzil._collections")
+    own.mqtt().publish("t", b"2", 1)
+    assert values(own, "c") == [1, 2]
+    postgres.psql("delete from menzil.c where doc->>'payload' = '2'; delete from menzil._collections; "
+                  "insert into menzil._collections select * from earlier")
+    until(lambda: any("Recover the documents from the previous database" in fix for fix in fixes(own)), limit=120)
+
+
 def test_connection_parameters_work_as_in_libpq_or_prevent_the_start(node, tmp_path, monkeypatch):
     refused = "ingest_url=postgres://menzil@127.0.0.1:1/db?channel_binding=require"
     with subprocess.Popen([node().binary, "server", "--data-dir", tmp_path / "none", *NO_PORTS, "--set", refused],

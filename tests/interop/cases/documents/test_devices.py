@@ -157,6 +157,8 @@ def test_a_preview_shows_readings_and_refuses_wrong_rules(node):
         ({"split_path": "a"}, {"a": [1] * 100, "b": "x" * 100_000}, {}, "too long"),
         ({"senml": True}, [{"bn": "urn:a", "u": "lat", "v": 1, "t": -5}, {"n": ":w", "s": 2}],
          {"7/urn:a lat": 1, "7/urn:a w_sum": 2}, ""),
+        ({"senml": True}, [{"bn": "urn:dev:10e2", "n": "temp", "v": 1}, {"bn": "f2.", "n": "temp", "v": 2}],
+         {"7/urn:dev:10e2 temp": 1, "7/f2 temp": 2}, ""),
         ({"device_field": "a.id"}, {"a": {"id": 10**20 + 1}, "c": 1}, {f"7/{10**20 + 1} c": 1}, ""),
         ({"split_path": "b"}, {"a": [{"c": 1}]}, {}, "`split_path`"),
         ({"split_path": "b"}, {"a": [{"c": 1}], "b": [{"c": 2}]}, {"7 c": 2}, ""),

@@ -4,9 +4,12 @@ import contextlib
 import datetime
 import json
 import pathlib
+import random
 import shutil
 import subprocess
 import time
+
+import pytest
 
 import install
 from cluster import Cluster
@@ -225,52 +228,71 @@ def test_a_restore_finds_the_same_repeats(node, tmp_path):
     assert counts(own, "1d") == [("site/a/x", 2)]
 
 
-def test_late_readings_of_one_device_do_not_pause_the_others(small_disk, until):
+def scattered(count, **fields):
+    dates = random.Random(count)
+    return [{"ts": START - dates.randrange(8000 * DAY)} | fields for _ in range(count)]
+
+
+@pytest.fixture
+def short_of_space(small_disk, until):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     settings = ["disk_free_limit=200 MiB", "segment_bytes=1 MiB", "ingest_wait_seconds=1"]
     with contextlib.closing(Node(small_disk / "data", settings)) as own:
         own.start()
-        set_rule(own)
         until(lambda: "low_limit" in findings(own))
-        fields = {f"f{n}": n + 0.5 for n in range(100)}
-        send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(2000)), topic="site/a/broken"))
-        until(lambda: "series_paused" in findings(own), limit=120)
-
-        def count(**options):
-            answer = own.api().request("GET", AT, step="1y", **options)
-            return answer.status == 200 and sum(one["count"] for one in answer.json)
-
-        now = int(time.time() * 1000)
-        send(own, one_each({"ts": now, "temp": 4}, topic="site/a/good"))
-        send(own, one_each({"ts": now, "temp": 5}, topic="site/a/broken"))
-        until(lambda: count(field="temp") == 2, limit=120)
-        counted = count(field="f1")
-        assert 0 < counted < 2000 and listed(own)["count"] == 2002
-        own.crash()
-        until(lambda: "'site/a/broken'" in findings(own).get("series_limit", ""), limit=60)
-        send(own, one_each({"ts": START - 2000 * DAY} | fields, topic="site/a/broken"))
-        assert count(field="f1") == counted
-
-        own.api().put("watermarks", {"disk_free_limit": 1 << 20})
-        until(lambda: "low_limit" not in findings(own))
-        correct(own.api(), REBUILD)
-        until(lambda: count(field="f1") == 2001 and "series_limit" not in findings(own), limit=120)
+        yield own
 
 
-def test_scattered_dates_are_excluded_before_a_pause_and_still_raise_alerts(small_disk, until):
-    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
-    with contextlib.closing(Node(small_disk / "data", ["disk_free_limit=200 MiB", "segment_bytes=1 MiB"])) as own:
-        own.start()
-        set_rule(own, device_field="id", alerts=[{"name": "warm", "field": "temp", "above": 8}])
-        until(lambda: "low_limit" in findings(own))
-        fields = {f"f{n}": n for n in range(5)}
-        send(own, one_each({"ts": int(time.time() * 1000), "id": "good", "temp": 4}))
-        backlog = ({"ts": START - n * HOUR // 4, "id": "van"} | fields for n in reversed(range(2500)))
-        send(own, one_each(*backlog, topic="site/a/van"))
-        send(own, one_each(*({"ts": START - n * DAY, "id": n % 40} | fields for n in range(5000))))
-        text = until(lambda: findings(own).get("series_limit"), limit=120)
-        assert "1 device: 'site/a/x'." in text
+def counted(own, **options):
+    answer = own.api().request("GET", AT, step="1y", **options)
+    return answer.status == 200 and sum(one["count"] for one in answer.json)
 
-        send(own, one_each({"ts": START, "id": "new", "temp": 15}))
-        excursions = until(lambda: own.api().get(f"{AT}/excursions")["excursions"], limit=60)
-        assert [one["topic"] for one in excursions] == ["site/a/x/new"]
+
+def add_space(own, until):
+    own.api().put("watermarks", {"disk_free_limit": 1 << 20})
+    until(lambda: "low_limit" not in findings(own))
+
+
+def test_scattered_times_of_one_device_do_not_pause_the_others(short_of_space, until):
+    own = short_of_space
+    set_rule(own)
+    send(own, one_each(*scattered(2000, **{f"f{n}": n + 0.5 for n in range(100)}), topic="site/a/broken"))
+    now = int(time.time() * 1000)
+    send(own, one_each({"ts": now, "temp": 4}, topic="site/a/good"))
+    send(own, one_each({"ts": now, "temp": 5}, topic="site/a/broken"))
+    until(lambda: counted(own, field="temp") == 2, limit=120)
+    before = counted(own, field="f1")
+    assert 0 < before < 30 and listed(own)["count"] == 2002
+    own.crash()
+    until(lambda: "'site/a/broken'" in findings(own).get("series_limit", ""), limit=60)
+    assert counted(own, field="f1") == before
+
+    add_space(own, until)
+    correct(own.api(), REBUILD)
+    until(lambda: counted(own, field="f1") == 2000 and "series_limit" not in findings(own), limit=120)
+
+
+def test_a_backlog_in_order_waits_for_space_and_loses_no_reading(short_of_space, until):
+    own = short_of_space
+    set_rule(own, max_age_seconds=1)
+    fields = {f"f{n}": n + 0.5 for n in range(100)}
+    send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(2000)), topic="site/a/van"))
+    send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
+    until(lambda: "series_paused" in findings(own), limit=120)
+    add_space(own, until)
+    until(lambda: counted(own, field="f1") == 2000, limit=120)
+    assert "series_limit" not in findings(own)
+
+
+def test_a_fleet_with_scattered_times_spares_a_backlog_on_its_topic_and_still_raises_alerts(short_of_space, until):
+    own = short_of_space
+    set_rule(own, device_field="id", alerts=[{"name": "warm", "field": "temp", "above": 8}])
+    fields = {f"f{n}": n for n in range(20)}
+    send(own, one_each(*(one | {"id": n % 300} for n, one in enumerate(scattered(15_000, **fields)))))
+    send(own, one_each(*({"ts": START + n * HOUR // 4, "id": "van", "load": n} for n in range(300))))
+    until(lambda: counted(own, field="load") == 300, limit=120)
+    assert "'site/a/x/" in findings(own)["series_limit"] and "series_paused" not in findings(own)
+
+    send(own, one_each({"ts": START - 9000 * DAY, "id": 1, "temp": 15}))
+    excursions = until(lambda: own.api().get(f"{AT}/excursions")["excursions"], limit=60)
+    assert [one["topic"] for one in excursions] == ["site/a/x/1"]

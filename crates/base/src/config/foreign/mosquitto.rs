@@ -56,7 +56,7 @@ pub(in crate::config) fn translate(
         .global
         .take("connection_messages")
         .map(|entry| !entry.is_false());
-    if logs_connections.unwrap_or(out.table.contains_key("log_mqtt_topics")) {
+    if logs_connections.unwrap_or_else(|| out.table.contains_key("log_mqtt_topics")) {
         out.push("log_levels", "connection=debug");
     }
     if let Some(entry) = file.global.take("clientid_prefixes") {

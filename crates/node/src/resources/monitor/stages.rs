@@ -9,7 +9,7 @@ const HEADROOM_BYTES_MIN: u64 = 4 << 20;
 /// The distances from an alarm, in bytes, at which the stages begin and end.
 pub(super) struct Margins {
     pub(super) blocking: u64,
-    throttling: u64,
+    pub(super) throttling: u64,
     /// Throttling and all blocks end only here, so that they do not flap.
     pub(super) normal: u64,
 }

@@ -144,6 +144,11 @@ fn disk_margins(node: &Node, limit: u64) -> Margins {
     Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes(node))
 }
 
+/// Returns how far above `disk_free_limit` publishers begin to be throttled.
+pub fn disk_throttling_margin(node: &Node) -> u64 {
+    disk_margins(node, node.alarms.usage().disk_free_limit).throttling
+}
+
 /// Returns the size of the data directory's file system, or `u64::MAX` if it is unknown.
 #[doc(hidden)]
 pub fn volume_bytes(node: &Node) -> u64 {
