@@ -43,6 +43,12 @@ pub trait Sink {
         false
     }
 
+    /// The same for a `tx.commit`.
+    #[doc(hidden)]
+    fn must_commit_wait(&mut self, _channel: ChannelKey) -> bool {
+        false
+    }
+
     /// Equivalent to one [`Request::Ack`] for each delivery tag, in order.
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         for delivery_tag in delivery_tags {

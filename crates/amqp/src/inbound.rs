@@ -313,7 +313,8 @@ impl Inbound {
             Split::Whole(frame, _)
                 if self.checks_routes
                     && (self.must_wait_at_header(frame, out)
-                        || self.must_wait_in_body(frame, out)) =>
+                        || self.must_wait_in_body(frame, out)
+                        || self.must_wait_at_commit(frame, out)) =>
             {
                 self.is_blocked = true;
                 0

@@ -85,8 +85,12 @@ impl MemoryShare {
         if self.bytes < self.pool.own_bytes() {
             return true;
         }
+        let is_limited = matches!(self.pool, Pool::Menzil | Pool::Bridge);
+        !(is_limited && self.bytes >= BYTES_MAX) && self.has_room_in_pool(node)
+    }
+
+    pub(crate) fn has_room_in_pool(&self, node: &Node) -> bool {
         let divisor = match self.pool {
-            Pool::Menzil | Pool::Bridge if self.bytes >= BYTES_MAX => return false,
             Pool::Menzil | Pool::Bridge | Pool::OtherBroker => WATERMARK_DIVISOR,
             Pool::OtherBrokerWithReserve => RESERVE_WATERMARK_DIVISOR,
         };

@@ -1,11 +1,12 @@
 //! Names the backlogs and the quota that block publishers in a virtual host.
 
-use menzil_core::{BacklogKind, BlockedBacklog, QuotaUsage, Resource};
+use menzil_core::{BacklogKind, BacklogName, BlockedBacklog, QuotaUsage, Resource};
 use menzil_model::{Name, text_of};
 use menzil_node::metadata::catalog::Limits;
 
 use super::Host;
 use super::finding::{Finding, Kind, ObjectType};
+use super::queues::controls;
 use super::report::Report;
 use super::words::{format_count, format_size, quoted, vhost_option};
 
@@ -14,13 +15,36 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     if let Some(quota) = &blocks.quota
         && (quota.is_reached || quota.used_bytes > quota.bytes_max / 5 * 4)
     {
-        report.add(host.audience(), quota_finding(&host.shard.name, quota));
+        let mut finding = quota_finding(&host.shard.name, quota);
+        if let Some((backlog, _)) = &quota.largest {
+            add_control(&mut finding, host, backlog);
+        }
+        report.add(host.audience(), finding);
     }
     for blocked in &blocks.largest {
-        report.add(
-            host.audience(),
-            backlog_finding(blocked, blocks.blocked_count),
+        let mut finding = backlog_finding(blocked, blocks.blocked_count);
+        add_control(&mut finding, host, &blocked.cause);
+        report.add(host.audience(), finding);
+    }
+}
+
+/// Adds the delivery control that keeps the backlog's messages waiting, because more consumers
+/// would then not help.
+fn add_control(finding: &mut Finding, host: &Host<'_>, backlog: &BacklogName) {
+    let name = &backlog.name;
+    if backlog.kind == BacklogKind::Queue
+        && let Some(queue) = host
+            .shard
+            .inspect(|shard| shard.view_queue(name.as_bytes()))
+        && let Some(control) = controls::explain(host, &queue)
+    {
+        finding.text = format!(
+            "{} Queue {} cannot drain faster. {}.",
+            finding.text,
+            quoted(name),
+            control.cause
         );
+        finding.fix = format!("{}. Otherwise: {}", control.remedy, finding.fix);
     }
 }
 

@@ -5,7 +5,7 @@
 //! [`QueueCheck::examine`] to report the *suspects*, which are the queues whose counters show a
 //! problem. An [`EventBurst`] counts events that follow each other without a long pause.
 
-mod controls;
+pub(super) mod controls;
 mod dead_letters;
 mod findings;
 mod old_messages;

@@ -25,7 +25,8 @@ use crate::action::{Action, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD, write_frame};
 use crate::method::{MethodError, MethodId};
 use crate::methods::{
-    AccessRequestOk, BasicPublish, ChannelClose, ChannelCloseOk, ChannelFlowOk, ChannelOpen, Method,
+    AccessRequestOk, BasicPublish, ChannelClose, ChannelCloseOk, ChannelFlowOk, ChannelOpen,
+    Method, TxCommit,
 };
 use crate::term;
 use crate::violation::{Code, Violation};
@@ -278,6 +279,19 @@ impl Inbound {
             && message.is_large()
         {
             return out.must_rest_wait(self.channel_key(channel), &message.without_body());
+        }
+        false
+    }
+
+    /// Whether the frame commits a transaction whose backlog was blocked after its publishes.
+    #[cold]
+    pub(super) fn must_wait_at_commit(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {
+        if frame.kind == METHOD
+            && split_method_id(frame).is_ok_and(|(id, _)| id == TxCommit::ID)
+            && let Some(channel) = ChannelId::new(frame.channel)
+            && let Some(ChannelState::Open(_)) = self.channels.get(channel)
+        {
+            return out.must_commit_wait(self.channel_key(channel));
         }
         false
     }

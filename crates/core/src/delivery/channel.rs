@@ -159,6 +159,17 @@ impl RoutedPublish {
         (self.targets.len() + self.sessions.len() + self.shared_queues.len()) as u64
     }
 
+    /// The queues that receive the message, including those of sessions.
+    pub(crate) fn recipients(&self) -> impl Iterator<Item = QueueId> {
+        let sessions = self.sessions.iter().map(|target| target.session);
+        let shared_queues = self.shared_queues.iter().map(|(queue, _)| *queue);
+        self.targets
+            .iter()
+            .copied()
+            .chain(sessions)
+            .chain(shared_queues)
+    }
+
     /// How many messages this one counts as against the limit of a transaction. A commit does work
     /// for each recipient too, but less than for each message, so several recipients count as one
     /// message.

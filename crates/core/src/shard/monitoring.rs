@@ -221,6 +221,19 @@ impl Monitoring {
         }
     }
 
+    /// Counts a transaction that is about to be stored towards the quota. Its messages took no space
+    /// when they were published.
+    pub(crate) fn count_commit_for_quota<'a>(
+        &mut self,
+        queues: &Queues,
+        messages: impl Iterator<Item = (u64, &'a [Entry])>,
+    ) {
+        if let Some((quota, _)) = &mut self.blocks.quota {
+            quota.observe_transaction(&queues.by_id, messages);
+            self.update_flags();
+        }
+    }
+
     /// Measures what the recipients of a transaction will keep on disk for each other.
     pub(crate) fn count_transaction<'a>(
         &mut self,

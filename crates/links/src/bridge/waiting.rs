@@ -18,6 +18,8 @@ pub(super) struct RateLimitedQueue<'a, T> {
     memory: MemoryShare,
     /// This changes only with the items, so that other links cannot change it between two tests.
     has_capacity: bool,
+    /// The same for memory beyond the limit of one bridge.
+    has_reserve: bool,
     throttle: Throttle,
 }
 
@@ -28,6 +30,7 @@ impl<'a, T> RateLimitedQueue<'a, T> {
             items: VecDeque::new(),
             memory: MemoryShare::new(Pool::Bridge),
             has_capacity: true,
+            has_reserve: false,
             throttle: Throttle::new(rate_limit),
         }
     }
@@ -40,9 +43,16 @@ impl<'a, T> RateLimitedQueue<'a, T> {
         self.has_capacity
     }
 
+    pub(super) fn has_reserve(&self) -> bool {
+        self.has_reserve
+    }
+
     fn set_bytes(&mut self, bytes: u64) {
         self.memory.set_bytes(bytes);
         self.has_capacity = self.memory.has_capacity(self.node);
+        self.has_reserve = !self.has_capacity
+            && self.memory.has_room_in_pool(self.node)
+            && !self.node.alarms.is_memory_near_limit();
     }
 
     pub(super) fn push(&mut self, item: T, bytes: u64) {

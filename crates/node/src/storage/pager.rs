@@ -9,6 +9,7 @@
 //! shard to which a file belongs.
 
 mod file;
+mod inflow;
 mod layout;
 mod reader;
 mod recent;
@@ -56,6 +57,10 @@ pub struct Pager {
     pending_bytes: AtomicU64,
     /// Whether writing is suspended, because the last write failed or a disk alarm is raised.
     is_stalled: AtomicBool,
+    /// Whether publishers continue although the writer is behind; see [`inflow`].
+    is_pause_waived: AtomicBool,
+    /// The memory of all messages that were ever queued for writing.
+    stored_bytes: AtomicU64,
     next_owner: AtomicU64,
     written_bytes: AtomicU64,
     read_bytes: AtomicU64,
@@ -105,6 +110,8 @@ impl Pager {
             wake_writer: Condvar::new(),
             pending_bytes: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
+            is_pause_waived: AtomicBool::new(false),
+            stored_bytes: AtomicU64::new(0),
             next_owner: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
@@ -125,6 +132,10 @@ impl Pager {
     /// Whether publishers should wait for the writer. They do not wait for a full disk: messages
     /// then stay in memory, and the alarms apply.
     pub(crate) fn is_behind(&self) -> bool {
+        self.has_long_queue() && !self.is_pause_waived.load(Ordering::Acquire)
+    }
+
+    fn has_long_queue(&self) -> bool {
         self.pending_bytes.load(Ordering::Acquire) >= PENDING_BYTES_MAX && !self.is_stalled()
     }
 
@@ -159,6 +170,7 @@ impl Pager {
         let origin = state.append(owner, queue, message, bytes)?;
         let cost = pending_cost(bytes);
         let pending_before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
+        self.stored_bytes.fetch_add(cost, Ordering::Relaxed);
         let is_first_pending = pending_before == 0;
         let reaches_threshold =
             pending_before < WRITE_AT_BYTES && pending_before + cost >= WRITE_AT_BYTES;

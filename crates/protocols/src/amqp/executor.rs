@@ -318,6 +318,18 @@ impl Sink for Executor<'_> {
         true
     }
 
+    fn must_commit_wait(&mut self, channel: ChannelKey) -> bool {
+        if self.is_deferring {
+            return false;
+        }
+        let Some(reason) = self.batch.find_commit_block(channel) else {
+            return false;
+        };
+        self.batch.connection.flow.hold();
+        self.outcome.block_reason = Some(reason);
+        true
+    }
+
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         if self.is_deferring {
             return self.outcome.deferred.acknowledge(channel, delivery_tags);

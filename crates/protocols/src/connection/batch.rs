@@ -177,6 +177,15 @@ impl<'a> LazyBatch<'a> {
         (!may_pass).then(|| self.reason_for_user(block))
     }
 
+    /// Returns the reason if the commit of the channel's transaction must wait.
+    #[cold]
+    pub(crate) fn find_commit_block(&mut self, channel: ChannelKey) -> Option<BlockReason> {
+        let (batch, _) = self.lock()?;
+        let block = batch.shard().find_commit_block(channel)?;
+        let may_pass = batch.try_pass_block(channel.connection, &block, None);
+        (!may_pass).then(|| self.reason_for_user(block))
+    }
+
     fn reason_for_user(&self, block: PublishBlock) -> BlockReason {
         let identity = self.connection.identity();
         if identity.is_some_and(|identity| identity.current_tags().has(Tag::Monitoring)) {

@@ -260,6 +260,28 @@ def test_outgoing_messages_continue_while_the_incoming_ones_are_blocked(scripted
     assert site.bodies("q", len(expected)) == expected and site.length("q") == 0
 
 
+def test_a_bridge_with_a_clean_session_keeps_blocked_incoming_messages_and_still_sends(scripted):
+    edge, listener = scripted("out out 1", "t in 1", cleansession=True)
+    api, writer = edge.api(), edge.mqtt()
+    api.put("queues/%2F/q", {"durable": True})
+    api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "t"})
+    peer = Peer(listener).answer({RECEIVE_MAX: 1})
+    peer.request(SUBSCRIBE)
+    for payload in numbers(0, 2):
+        writer.publish("out", payload, 1)
+    first = peer.message()
+    api.put("watermarks", {"disk_free_limit": 1 << 50})
+    until(lambda: api.get("watermarks")["alarms"])
+
+    incoming = [str(number).encode().ljust(1 << 19) for number in range(40)]
+    for packet_id, payload in enumerate(incoming, 1):
+        peer.publish("t", payload, 1, packet_id=packet_id, wait=False)
+    peer.send_ack(PUBACK, first.packet_id)
+    assert peer.payloads(1) == numbers(1, 2)
+    api.put("watermarks", {"disk_free_limit": 0})
+    assert Site(edge).bodies("q", len(incoming)) == incoming
+
+
 def test_a_lost_session_is_reported_and_its_packet_identifiers_are_free(scripted):
     edge, listener = scripted("t in 2")
     with neighbours.watcher(edge.address(), "t") as reader:

@@ -105,6 +105,40 @@ def test_every_protocol_waits_and_continues_in_order(node):
     assert [body for _, body in stream.read_all("s")] == numbers(0, 3) and site.length("q") == 0
 
 
+def test_large_transactions_that_were_open_before_the_quota_was_reached_wait_at_their_commits(node):
+    broker = node()
+    api = broker.api()
+    api.put("queues/%2F/q", {"durable": True})
+    api.put(QUOTA, {"value": 1 << 20})
+    connections = [amqp(broker, "tx.select") for _ in range(5)]
+    for conn in connections:
+        for _ in range(6):
+            conn.publish(1, "", "q", bytes(100_000))
+        conn.call(1, "queue.declare", queue="q", passive=True)
+    for conn in connections[:2]:
+        conn.call(1, "tx.commit")
+    for conn in connections[2:]:
+        conn.send(1, "tx.commit")
+        expect_blocked(conn)
+    assert api.get("queues/%2F/q")["messages"] == 12
+    api.delete(QUOTA)
+    for conn in connections[2:]:
+        conn.expect(0, "connection.unblocked")
+        conn.expect(1, "tx.commit-ok")
+    assert api.get("queues/%2F/q")["messages"] == 30
+
+
+def test_the_doctor_names_the_control_that_keeps_a_virtual_host_at_its_quota(node):
+    api = node().api()
+    block(api)
+    api.put("queues/%2F/full/pause")
+
+    def texts():
+        return [one["text"] for one in api.get("doctor")["findings"] if one["kind"] == "publishers_blocked"]
+
+    until(lambda: any("Queue 'full' cannot drain faster. It is paused." in text for text in texts()))
+
+
 def test_large_messages_wait_in_their_sockets_or_are_limited(node):
     broker = node(stomp=ANY_PORT, **dict.fromkeys(
         ("message_bytes_max", "assembling_bytes_per_connection", "assembling_bytes_per_node"), "4 MiB"))

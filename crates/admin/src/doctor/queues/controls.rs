@@ -8,13 +8,13 @@ use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::words::{format_count, quoted, shell_quote, vhost_option};
 
 /// Why messages wait, and what to do. Each is a sentence without its full stop.
-pub(super) struct Explanation {
-    pub(super) cause: String,
-    pub(super) remedy: String,
+pub(in crate::doctor) struct Explanation {
+    pub(in crate::doctor) cause: String,
+    pub(in crate::doctor) remedy: String,
 }
 
 /// Returns `None` unless a control keeps the queue's messages waiting.
-pub(super) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<Explanation> {
+pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<Explanation> {
     let control = queue.limited_by?;
     let limit = match control {
         DeliveryControl::Pause => {

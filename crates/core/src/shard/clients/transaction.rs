@@ -181,13 +181,18 @@ impl Shard {
         admissions: Vec<AdmissionResult>,
         pending: &PendingEntries,
     ) -> u64 {
-        let stored = transaction
-            .publishes
-            .iter()
-            .zip(&admissions)
-            .filter(|(_, admission)| admission.is_accepted() && admission.needs_journal_record())
-            .map(|(publish, admission)| (publish.message.total_bytes(), &admission.entries[..]));
-        self.monitoring.count_transaction(&self.queues, stored);
+        let accepted = |is_wanted: fn(&AdmissionResult) -> bool| {
+            transaction
+                .publishes
+                .iter()
+                .zip(&admissions)
+                .filter(move |(_, admission)| admission.is_accepted() && is_wanted(admission))
+                .map(|(publish, admission)| (publish.message.total_bytes(), &admission.entries[..]))
+        };
+        let journaled = accepted(AdmissionResult::needs_journal_record);
+        self.monitoring.count_transaction(&self.queues, journaled);
+        self.monitoring
+            .count_commit_for_quota(&self.queues, accepted(|_| true));
 
         let PublishFacts {
             mut durable,

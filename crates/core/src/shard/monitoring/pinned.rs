@@ -31,6 +31,15 @@ impl Pinned {
 }
 
 impl Blocks {
+    /// Messages also leave a queue without a consumer, by `basic.get` or when they expire.
+    fn keeps_messages(&self, queues: &QueueTable, id: QueueId) -> bool {
+        let measurement = Measurement::of(queues, id);
+        let was_emptied = measurement.message_count == 0 && measurement.removed_count > 0;
+        let tracked = self.tracked.get(&BacklogId::Queue(id));
+        let is_drained = was_emptied || tracked.is_some_and(|tracked| tracked.growth.is_drained);
+        measurement.accumulates() && !is_drained
+    }
+
     /// Observes the size and the entries of each message in a transaction that is about to be stored.
     pub(super) fn observe_transaction<'a>(
         &mut self,
@@ -41,12 +50,8 @@ impl Blocks {
         let mut passing_bytes = 0;
         let mut own_bytes: BTreeMap<QueueId, u64> = BTreeMap::new();
         for (bytes, entries) in messages {
-            let accumulates = |entry: &Entry| Measurement::of(queues, entry.queue).accumulates();
-            let bytes = if entries.iter().any(accumulates) {
-                0
-            } else {
-                bytes
-            };
+            let keeps = |entry: &Entry| self.keeps_messages(queues, entry.queue);
+            let bytes = if entries.iter().any(keeps) { 0 } else { bytes };
             passing_bytes += bytes;
             for entry in entries {
                 *own_bytes.entry(entry.queue).or_default() += bytes;

@@ -3,11 +3,13 @@
 //! The driver asks before it executes a publish, and keeps the publish in its input if it must
 //! wait. The question stores no message, and can be asked before the body has arrived.
 
+use std::collections::BTreeSet;
+
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Properties, QueueId, Value};
 
 use crate::api::{ChannelKey, PublishRef, import};
-use crate::delivery::Channel;
+use crate::delivery::{Channel, ChannelMode, RoutedPublish};
 use crate::headers::message_delay_ms;
 use crate::mqtt::TopicPublish;
 use crate::shard::Shard;
@@ -17,6 +19,8 @@ use crate::topology::{RoutingKeys, Targets};
 /// A worker that polls with `basic.get` may hold no delivery when it publishes its results, so this
 /// many publishes after each request pass a block.
 pub(crate) const EXEMPT_PUBLISHES_PER_GET: u8 = 100;
+/// A smaller transaction never waits at its commit, like the rest of a read at the start of a block.
+const FREE_COMMIT_BYTES_MAX: u64 = 256 << 10;
 /// The number of a channel's oldest deliveries that show which queues it drains.
 const EXAMINED_DELIVERIES_MAX: usize = 1000;
 
@@ -110,6 +114,24 @@ impl Shard {
                 self.find_queue_block(client.publishers.get(&publisher)?.stream)
             }
         }
+    }
+
+    /// Returns the block that the commit of a large transaction would meet. A commit with
+    /// acknowledgements meets none, because it may free more than it stores.
+    #[doc(hidden)]
+    pub fn find_commit_block(&self, key: ChannelKey) -> Option<PublishBlock> {
+        let ChannelMode::Transaction(transaction) = &self.clients.channels.get(&key)?.mode else {
+            return None;
+        };
+        if transaction.bytes <= FREE_COMMIT_BYTES_MAX || !transaction.settlements.is_empty() {
+            return None;
+        }
+        let recipients = transaction
+            .publishes
+            .iter()
+            .flat_map(RoutedPublish::recipients);
+        let distinct: BTreeSet<_> = recipients.collect();
+        self.find_block_among(distinct.into_iter(), transaction.bytes)
     }
 
     /// Returns the block that a message for this queue would meet.

@@ -112,3 +112,16 @@ fn a_small_backlog_is_blamed_for_the_transactions_that_it_keeps_on_disk() {
     take(&mut world, "audit", 10);
     assert!(blocked(&mut world).is_empty());
 }
+
+#[test]
+fn a_small_backlog_is_blamed_for_the_messages_of_a_polled_queue_too() {
+    let mut world = world_with(&["audit", "polled"], LOW_DISK);
+    world.request(key(1, 1), Request::TxSelect);
+    for _ in 0..20 {
+        world.publish("", "audit", "small");
+        feed(&mut world, "polled", 1);
+        world.request(key(1, 1), Request::TxCommit);
+        take(&mut world, "polled", 1);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'audit'"]);
+}

@@ -54,11 +54,16 @@ impl Relay<'_, '_> {
         let Packet::Publish(publish) = packet else {
             return Admission::Keep;
         };
-        self.overflow.admit(
+        let admission = self.overflow.admit(
             publish.packet_id.is_some(),
             self.waiting_in.has_capacity(),
             self.must_read(),
-        )
+        );
+        // The other broker limits its unanswered messages, so the rest of them may fit.
+        if admission == Admission::Wait && self.must_read() && self.waiting_in.has_reserve() {
+            return Admission::Keep;
+        }
+        admission
     }
 
     /// Handles the packets that have arrived. Each PUBLISH is queued, and other packets take effect

@@ -8,12 +8,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_model::Message;
 
 use super::file::{Address, Handle};
+use super::inflow::Inflow;
 use super::{Pager, WRITE_AT_BYTES, record};
 use crate::storage::pager::scratch::create_unnamed_file;
 
@@ -32,6 +33,7 @@ impl Pager {
     pub(crate) fn run(&self, is_disk_low: impl Fn() -> bool, on_progress: impl Fn()) {
         let mut buffer = Vec::new();
         let mut last_file = 0;
+        let mut inflow = Inflow::default();
         while self.wait_for_work(&mut buffer) {
             self.reclaim_space();
             let result = if is_disk_low() {
@@ -40,6 +42,9 @@ impl Pager {
                 self.write_batch(&mut buffer, &mut last_file)
             };
             self.record_write_result(&result);
+            let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
+            let is_waived = inflow.update(Instant::now(), self.has_long_queue(), stored_bytes);
+            self.is_pause_waived.store(is_waived, Ordering::Release);
             on_progress();
         }
     }
