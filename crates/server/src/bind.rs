@@ -1,7 +1,7 @@
 //! Binds the sockets of one listener.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use menzil_base::config::Listener;
 use tokio::net::{TcpListener, TcpSocket};
@@ -11,6 +11,12 @@ use tokio::net::{TcpListener, TcpSocket};
 const BACKLOG: i32 = 65_535;
 /// The standard library's backlog.
 const DEFAULT_BACKLOG: u32 = 128;
+
+pub(crate) struct BoundListener {
+    pub(crate) listener: Listener,
+    /// The bound sockets. There are none if the listener is off.
+    pub(crate) sockets: Vec<TcpListener>,
+}
 
 /// Binds each address of the listener. Returns no socket if the listener is off.
 pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String> {
@@ -26,6 +32,13 @@ pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String
         let _ = rustix::net::listen(socket, BACKLOG);
     }
     Ok(sockets)
+}
+
+pub(crate) fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
+    sockets
+        .iter()
+        .filter_map(|socket| socket.local_addr().ok())
+        .collect()
 }
 
 /// Binds one address. The host `*` means every IPv4 and IPv6 address, and `*6` every IPv6 address.

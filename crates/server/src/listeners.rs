@@ -10,21 +10,14 @@ use menzil_admin::http;
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_node::auth::sessions::TopicRules;
-use tokio::net::TcpListener;
 
-use crate::bind::bind;
+use crate::bind::{BoundListener, addresses, bind};
 use crate::serving::Serving;
 
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
     /// The rules that restrict MQTT clients' access to topics, if any are configured.
     topic_rules: Option<Arc<TopicRules>>,
-}
-
-pub(crate) struct BoundListener {
-    pub(crate) listener: Listener,
-    /// The bound sockets. There are none if the listener is off.
-    pub(crate) sockets: Vec<TcpListener>,
 }
 
 impl Listeners {
@@ -109,11 +102,4 @@ fn bind_order(protocol: Protocol) -> u8 {
 pub(crate) fn is_optional(listener: &Listener) -> bool {
     let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
     listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
-}
-
-pub(crate) fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
-    sockets
-        .iter()
-        .filter_map(|socket| socket.local_addr().ok())
-        .collect()
 }

@@ -13,9 +13,8 @@ use menzil_protocols::{Service, serve_tunnels, service_for};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::bind::bind;
+use crate::bind::{BoundListener, addresses, bind};
 use crate::listener::Acceptor;
-use crate::listeners::{BoundListener, addresses};
 
 pub(crate) struct Serving {
     admin: http::Admin,
