@@ -633,7 +633,7 @@ declare_settings! {
     log_rotation_date: String = String::new(), Rule::Text;
     /// Levels of categories and destinations, each `NAME=LEVEL`.
     log_levels: Vec<String> = Vec::new(), Rule::Headers;
-    /// A syslog server that gets the log over UDP, as a list of `NAME=VALUE`.
+    /// A syslog server that gets the log, as a list of `NAME=VALUE`.
     log_syslog: Vec<String> = Vec::new(), Rule::Headers;
     /// The virtual host whose `amq.rabbitmq.log` gets the log.
     log_virtual_host: String = String::new(), Rule::Text;

@@ -1,9 +1,10 @@
-//! Sends the log to a syslog server over UDP (RFC 3164 and RFC 5424).
+//! Sends the log to a syslog server over UDP or a local socket (RFC 3164 and RFC 5424).
 //!
 //! Invariant: sending never waits. A line that the socket does not take is not sent again.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::os::unix::net::UnixDatagram;
 
 use super::Date;
 use crate::config::options::logging::SyslogOptions;
@@ -13,20 +14,26 @@ use crate::config::{LogLevel, Settings};
 const DATAGRAM_BYTES_MAX: usize = 8 << 10;
 
 pub(super) struct Syslog {
-    socket: UdpSocket,
-    server: SocketAddr,
+    server: Server,
     options: SyslogOptions,
     /// The most verbose level that is sent. A more verbose level compares as greater.
     level: LogLevel,
 }
 
-impl Syslog {
-    /// Looks up the server's address, once. `None` if `log_syslog` is empty.
-    pub(super) fn open(settings: &Settings) -> io::Result<Option<Self>> {
-        if settings.log_syslog.is_empty() {
-            return Ok(None);
+enum Server {
+    Udp(UdpSocket, SocketAddr),
+    /// Each datagram names the path, because the daemon may start later or be restarted.
+    Local(UnixDatagram, String),
+}
+
+impl Server {
+    /// Looks up the server's address, once.
+    fn open(options: &SyslogOptions) -> io::Result<Self> {
+        if let Some(path) = &options.path {
+            let socket = UnixDatagram::unbound()?;
+            socket.set_nonblocking(true)?;
+            return Ok(Self::Local(socket, path.clone()));
         }
-        let options = SyslogOptions::parse(&settings.log_syslog).map_err(io::Error::other)?;
         let addresses = (options.host.as_str(), options.port).to_socket_addrs()?;
         // Prefer an IPv4 address.
         let server = addresses
@@ -41,9 +48,26 @@ impl Syslog {
         };
         let socket = UdpSocket::bind((local_address, 0))?;
         socket.set_nonblocking(true)?;
+        Ok(Self::Udp(socket, server))
+    }
+
+    fn send(&self, datagram: &[u8]) -> io::Result<usize> {
+        match self {
+            Self::Udp(socket, address) => socket.send_to(datagram, address),
+            Self::Local(socket, path) => socket.send_to(datagram, path),
+        }
+    }
+}
+
+impl Syslog {
+    /// Returns `None` if `log_syslog` is empty.
+    pub(super) fn open(settings: &Settings) -> io::Result<Option<Self>> {
+        if settings.log_syslog.is_empty() {
+            return Ok(None);
+        }
+        let options = SyslogOptions::parse(&settings.log_syslog).map_err(io::Error::other)?;
         Ok(Some(Self {
-            socket,
-            server,
+            server: Server::open(&options)?,
             options,
             level: settings.log_level_for("syslog").unwrap_or(LogLevel::Debug),
         }))
@@ -76,9 +100,14 @@ impl Syslog {
                 time_of_day,
                 ..
             } = Date::from_timestamp(time);
-            format!("<{priority}>{month} {day:2} {time_of_day} {host} {identity}[{pid}]: {line}")
+            // A local daemon adds the host's name itself.
+            let sender = match self.server {
+                Server::Udp(..) => format!("{host} {identity}"),
+                Server::Local(..) => identity.clone(),
+            };
+            format!("<{priority}>{month} {day:2} {time_of_day} {sender}[{pid}]: {line}")
         };
         datagram.truncate(datagram.floor_char_boundary(DATAGRAM_BYTES_MAX));
-        let _ = self.socket.send_to(datagram.as_bytes(), self.server);
+        let _ = self.server.send(datagram.as_bytes());
     }
 }

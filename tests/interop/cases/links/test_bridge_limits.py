@@ -261,7 +261,7 @@ def test_outgoing_messages_continue_while_the_incoming_ones_are_blocked(scripted
 
 
 def test_a_bridge_with_a_clean_session_keeps_blocked_incoming_messages_and_still_sends(scripted):
-    edge, listener = scripted("out out 1", "t in 1", cleansession=True)
+    edge, listener = scripted("out out 1", "t in 1", cleansession=True, local_cleansession=False)
     api, writer = edge.api(), edge.mqtt()
     api.put("queues/%2F/q", {"durable": True})
     api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "t"})

@@ -3,8 +3,13 @@
 import base64
 import hashlib
 import http.client
+import os
+import re
+import signal
+import socket
 
 import rawmqtt
+from support.polling import until
 from test_foreign_config import here  # noqa: F401
 
 ANONYMOUS = "allow_anonymous true\nlistener 0 127.0.0.1\n"
@@ -61,13 +66,25 @@ def test_a_listener_binds_an_interface_and_the_log_goes_to_a_file(here):
 def test_the_log_goes_to_topics_and_the_pid_to_a_file(here):
     here.write("mosquitto.conf", "log_dest topic\npid_file run/broker.pid\n" + ANONYMOUS)
     with here.server("--config", "mosquitto.conf") as ports:
-        assert (here.path / "run" / "broker.pid").read_text().isdigit()
+        pid_file = here.path / "run" / "broker.pid"
         watcher = rawmqtt.Client.connect("127.0.0.1", ports["mqtt"], "watcher")
         watcher.subscribe(("$SYS/broker/log/N", 0))
         rawmqtt.Client.connect("127.0.0.1", ports["mqtt"], "newcomer").disconnect()
         while b"newcomer" not in watcher.payloads(1)[0]:
             pass
-    assert not (here.path / "run" / "broker.pid").exists()
+        os.kill(int(pid_file.read_text()), signal.SIGTERM)
+        until(lambda: not pid_file.exists())
+
+
+def test_the_log_goes_to_the_local_syslog(here):
+    here.write("mosquitto.conf", "log_dest syslog\nlog_facility 5\n" + ANONYMOUS)
+    printed = here.run("--config", "mosquitto.conf", "--print-config").stdout
+    assert all(item in printed for item in ("path=/dev/log", "identity=mosquitto", "facility=local5"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
+        daemon.bind(str(here.path / "syslog"))
+        daemon.settimeout(60)
+        with here.server("--config", "mosquitto.conf", "--set", "log_syslog=path=syslog,facility=local5"):
+            assert re.match(rb"<17[24]>\w{3} [ \d]\d [\d:]{8} menzil\[\d+\]: ", daemon.recv(9000))
 
 
 def test_each_websocket_origin_is_admitted(here):

@@ -59,6 +59,14 @@ pub(in crate::config) fn translate(
     if logs_connections.unwrap_or_else(|| out.table.contains_key("log_mqtt_topics")) {
         out.push("log_levels", "connection=debug");
     }
+    if out.table.contains_key("log_syslog")
+        && let Some(entry) = file.global.take("log_facility")
+    {
+        match entry.parse_number()? {
+            number @ 0..=7 => out.push("log_syslog", &format!("facility=local{number}")),
+            _ => return Err(entry.invalid_value_error("a number from 0 to 7")),
+        }
+    }
     if let Some(entry) = file.global.take("clientid_prefixes") {
         out.set("mqtt_client_id_prefix", entry.value.as_str(), &entry)?;
     }

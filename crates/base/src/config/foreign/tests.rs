@@ -278,11 +278,11 @@ fn keys_without_effect_are_reported_once() {
             "RABBITMQ_FORCE_BOOT has no effect: cluster nodes start in any order",
         ]
     );
-    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\nlocal_username a";
+    let text = "log_dest stdout\nlog_dest dlt\nconnection up\naddress a:1\nlocal_username a";
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
-            "f:2: log_dest has no effect: Menzil writes one log in its own format, to standard error, a file and topics",
+            "f:2: log_dest has no effect: Menzil writes one log in its own format, to standard error, a file, syslog and topics",
             "f:5: local_username has no effect: only its topic lines restrict a bridge",
         ]
     );

@@ -72,6 +72,8 @@ fn take_field(input: &mut &str, letter: char, range: RangeInclusive<u64>) -> Opt
 pub(crate) struct SyslogOptions {
     pub(crate) host: String,
     pub(crate) port: u16,
+    /// A local socket, which replaces the host and the port.
+    pub(crate) path: Option<String>,
     pub(crate) identity: String,
     /// The facility's code, which is its position in [`FACILITIES`].
     pub(crate) facility: usize,
@@ -84,6 +86,7 @@ impl SyslogOptions {
         let mut options = Self {
             host: "127.0.0.1".to_owned(),
             port: 514,
+            path: None,
             identity: "menzil".to_owned(),
             facility: DAEMON_FACILITY,
             is_rfc5424: false,
@@ -100,6 +103,7 @@ impl SyslogOptions {
         let is_word = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
         match (name, value) {
             ("host", _) if is_word => value.clone_into(&mut self.host),
+            ("path", _) if is_word => self.path = Some(value.to_owned()),
             ("identity", _) if is_word => value.clone_into(&mut self.identity),
             ("port", _) => self.port = value.parse().ok()?,
             ("facility", _) => {
@@ -136,8 +140,8 @@ impl Settings {
         }
         if let Err(item) = SyslogOptions::parse(&self.log_syslog) {
             let message = format!(
-                "log_syslog has {item:?}: write host=NAME, port=NUMBER, identity=WORD, a facility \
-                 such as facility=local0, or protocol=rfc3164 or rfc5424"
+                "log_syslog has {item:?}: write host=NAME, port=NUMBER, path=SOCKET, identity=WORD, \
+                 a facility such as facility=local0, or protocol=rfc3164 or rfc5424"
             );
             return Err(SettingError::new("log_syslog", message));
         }

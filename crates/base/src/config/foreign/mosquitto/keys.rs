@@ -81,7 +81,7 @@ const IGNORED: &[(&[&str], &str)] = &[
        "store_clean_interval"],
      "Menzil writes each change to its journal"),
     (&["log_dest", "log_facility", "log_timestamp", "log_timestamp_format", "websockets_log_level"],
-     "Menzil writes one log in its own format, to standard error, a file and topics"),
+     "Menzil writes one log in its own format, to standard error, a file, syslog and topics"),
     (&["user"], "only the drop-in image applies it; set the user in the service manager"),
     (&["allow_duplicate_messages"], "a client gets one copy for overlapping subscriptions"),
     (&["memory_limit"], "set MENZIL_MEMORY_HIGH_WATERMARK instead"),

@@ -135,6 +135,10 @@ impl File {
             ("log_dest", _) if entry.first_word() == "topic" => {
                 out.set("log_mqtt_topics", true, &entry)?;
             }
+            ("log_dest", _) if entry.first_word() == "syslog" => {
+                out.push("log_syslog", "path=/dev/log");
+                out.push("log_syslog", "identity=mosquitto");
+            }
             ("pid_file", _) => out.set("pid_file", entry.value.as_str(), &entry)?,
             ("log_dest", _) if entry.first_word() == "file" => set_log_file(&entry, out)?,
             ("plugin" | "global_plugin" | "auth_plugin", _)
