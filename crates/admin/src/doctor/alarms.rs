@@ -301,6 +301,13 @@ struct Shortage {
 
 fn alarm_shortage(alarm: Alarm, usage: &ResourceUsage) -> Shortage {
     match alarm {
+        // An alarm ends only at some distance from its limit.
+        Alarm::Memory if usage.memory_used <= usage.memory_limit => {
+            memory_shortage(usage, "still close to")
+        }
+        Alarm::DiskLow if usage.disk_free >= usage.disk_free_limit => {
+            disk_shortage(usage, "still close to")
+        }
         Alarm::Memory => memory_shortage(usage, "above"),
         Alarm::DiskLow => disk_shortage(usage, "below"),
         Alarm::DiskFull => Shortage {

@@ -40,6 +40,8 @@ pub(crate) mod view;
 mod warning;
 mod work;
 
+use std::collections::BTreeMap;
+
 use menzil_model::fact::Entry;
 use menzil_model::{ConnectionId, ExchangeId, Map, Message, QueueId};
 
@@ -221,16 +223,33 @@ impl Monitoring {
         }
     }
 
-    /// Counts a transaction that is about to be stored towards the quota. Its messages took no space
-    /// when they were published.
-    pub(crate) fn count_commit_for_quota<'a>(
+    /// Counts a transaction that is about to be stored, whose messages took no space when they were
+    /// published. Returns the queues to pass to [`Self::count_stored_commit`].
+    pub(crate) fn count_commit<'a>(
         &mut self,
         queues: &Queues,
         messages: impl Iterator<Item = (u64, &'a [Entry])>,
-    ) {
-        if let Some((quota, _)) = &mut self.blocks.quota {
-            quota.observe_transaction(&queues.by_id, messages);
-            self.update_flags();
+    ) -> Vec<QueueId> {
+        if !self.is_near_watermark && self.blocks.quota.is_none() {
+            return Vec::new();
+        }
+        let mut added: BTreeMap<QueueId, u64> = BTreeMap::new();
+        for (bytes, entries) in messages {
+            for entry in entries {
+                *added.entry(entry.queue).or_default() += bytes;
+            }
+        }
+        for (&id, &bytes) in &added {
+            self.blocks.observe_commit(&queues.by_id, id, bytes);
+        }
+        self.update_flags();
+        added.into_keys().collect()
+    }
+
+    /// Measures the recipients of a transaction again, so that a block applies to the next commit.
+    pub(crate) fn count_stored_commit(&mut self, queues: &Queues, recipients: &[QueueId]) {
+        for &id in recipients {
+            self.blocks.observe_commit(&queues.by_id, id, 0);
         }
     }
 

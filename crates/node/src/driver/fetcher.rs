@@ -7,6 +7,7 @@
 //! is admitted anyway after each [`ADMISSION_TIMEOUT`] in which the budget stayed exhausted.
 
 mod replicas;
+mod transactions;
 
 pub(crate) use replicas::{read_from_replicas, serve_records};
 
@@ -20,8 +21,9 @@ use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_shor
 use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use self::transactions::{Parts, Transactions};
 use super::Node;
-use super::chunks::{SharedChunks, move_out_of_heap};
+use super::chunks::{ChunkKey, SharedChunks, move_out_of_heap};
 use super::shard_driver::{FlushList, InstanceId, ShardDriver};
 use crate::storage::commit_log::FactReader;
 use crate::storage::pager::{ReadRecord, shared_bytes};
@@ -32,6 +34,7 @@ pub(crate) struct FetchQueue {
     backlog: Mutex<Backlog>,
     arrived: Condvar,
     chunks: SharedChunks,
+    transactions: Transactions,
 }
 
 #[derive(Default)]
@@ -105,11 +108,16 @@ impl FetchQueue {
             if let Some(fetch) = self.admit(node, &mut backlog) {
                 return Some(fetch);
             }
+            let keeps_transactions = self.transactions.drop_idle();
             match backlog.fetches.pop_front() {
                 Some(fetch) if self.is_large(node, &fetch) => {
                     backlog.awaiting_budget.push_back(fetch);
                 }
                 Some(fetch) => return Some(fetch),
+                None if backlog.awaiting_budget.is_empty() && keeps_transactions => {
+                    self.arrived
+                        .wait_for(&mut backlog, transactions::IDLE_TIME_MAX);
+                }
                 None if backlog.awaiting_budget.is_empty() => self.arrived.wait(&mut backlog),
                 None => {
                     // Freeing a chunk sends no notification, so the budget is polled.
@@ -197,6 +205,8 @@ fn budget_bytes(node: &Node) -> u64 {
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// A read is large, and may have to wait, if it exceeds the budget divided by this.
 const LARGE_READ_DIVISOR: u64 = 16;
+/// The transactions that are being read may take an eighth of the memory watermark, up to this size.
+const TRANSACTION_BYTES_MAX: u64 = 256 << 20;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -444,7 +454,8 @@ fn read_from_journal(
     let is_ascending = fetch
         .wanted
         .is_sorted_by(|request, next| request.origin.index < next.origin.index);
-    if is_ascending && fetch.wanted.iter().all(|request| request.chunks.count == 0) {
+    let is_simple = |request: &FetchRequest| request.chunks.count == 0 && request.origin.part == 0;
+    if is_ascending && fetch.wanted.iter().all(is_simple) {
         read_in_order(facts, fetch, spare)
     } else {
         read_general(node, facts, fetch)
@@ -482,11 +493,19 @@ fn read_in_order(facts: FactReader<'_>, fetch: &Fetch, mut spare: Vec<Arc<Messag
 
 /// The general path: handles chunked bodies, and records that hold several messages.
 fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
-    let mut indexes: Vec<_> = fetch
-        .wanted
-        .iter()
-        .map(|request| request.origin.fact())
-        .collect();
+    let transactions = &node.fetch_queue.transactions;
+    let mut kept: Map<u64, Parts> = Map::default();
+    let mut indexes = Vec::new();
+    for request in &fetch.wanted {
+        let index = request.origin.index;
+        if request.chunks.count == 0
+            && let Some(parts) = transactions.get((fetch.instance, index))
+        {
+            kept.insert(index, parts);
+        } else {
+            indexes.push(request.origin.fact());
+        }
+    }
     indexes.sort_unstable();
     indexes.dedup();
     let mut records = Map::default();
@@ -506,15 +525,16 @@ fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult
     let mut unreadable = Vec::new();
     // The record that was decoded last, and its messages.
     let mut decoded_index = 0;
-    let mut parts = Vec::new();
+    let mut parts = Parts::default();
     for request in &fetch.wanted {
         let Origin { index, part } = request.origin;
         let is_inline = request.chunks.count == 0;
         if is_inline && index != decoded_index {
-            parts = record(index)
-                .ok()
-                .and_then(|record| read_parts(record).ok())
-                .unwrap_or_default();
+            parts = match (kept.get(&index), record(index)) {
+                (Some(parts), _) => Arc::clone(parts),
+                (None, Ok(record)) => decode_parts(node, (fetch.instance, index), record),
+                (None, Err(_)) => Parts::default(),
+            };
             decoded_index = index;
         }
         let loaded = match parts.get(part as usize) {
@@ -534,6 +554,17 @@ fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult
         messages,
         unreadable,
     }
+}
+
+/// Decodes the messages of a record, and keeps those of a large transaction for the next reads.
+fn decode_parts(node: &Node, key: ChunkKey, record: &[u8]) -> Parts {
+    let parts = Parts::from(read_parts(record).unwrap_or_default());
+    if parts.len() > 1 && record.len() >= transactions::RECORD_BYTES_MIN {
+        let bytes_max = TRANSACTION_BYTES_MAX.min(node.alarms.usage().memory_limit / 8);
+        let transactions = &node.fetch_queue.transactions;
+        transactions.insert(key, Arc::clone(&parts), record.len() as u64, bytes_max);
+    }
+    parts
 }
 
 fn load_chunk(

@@ -97,6 +97,28 @@ def test_an_mqtt_session_pages(node, paged):  # noqa: F811
     assert subscriber.payloads(COUNT) == [body(number, SIZE) for number in range(COUNT)]
 
 
+def test_the_unacknowledged_messages_of_clean_sessions_page(node, paged):  # noqa: F811
+    publisher = node.mqtt("publisher")
+    subscribers = [node.mqtt(f"lazy-{number}") for number in range(8)]
+    for topic, subscriber in enumerate(subscribers):
+        subscriber.subscribe((str(topic), 1))
+        for number in range(COUNT // len(subscribers)):
+            publisher.publish(str(topic), body(number, SIZE), 1)
+            assert subscriber.message().payload == body(number, SIZE)
+    paged()
+
+
+def test_a_large_transaction_is_read_about_once(node):  # noqa: F811
+    conn = node.amqp()
+    conn.call(1, "queue.declare", queue="q", durable=True)
+    conn.call(1, "tx.select")
+    fill(conn, "q", 1000, SIZE, PERSISTENT)
+    conn.call(1, "tx.commit")
+    before = node.metrics()["menzil_journal_read_bytes_total"]
+    assert_arrive(consume(node.amqp(), "q", 1000), range(1000), SIZE)
+    assert node.metrics()["menzil_journal_read_bytes_total"] - before < 3 * 1000 * SIZE
+
+
 def test_unacknowledged_messages_page_and_come_back(node, paged):  # noqa: F811
     conn, consumer = node.amqp("q"), node.amqp()
     consumer.call(1, "basic.consume", queue="q")

@@ -97,6 +97,13 @@ impl ProblemQueue<'_> {
             )
         } else if let Some(explanation) = controls::explain(self.host, queue) {
             return explanation;
+        } else if queue.consumers == 0
+            && queue.definition.name.as_bytes().starts_with(b"mqtt.share/")
+        {
+            (
+                "The members of its shared subscription are offline, do not acknowledge or do not keep up",
+                "Check them with `menzil ctl list_mqtt_sessions`, or add members",
+            )
         } else if queue.consumers == 0 {
             ("It has no consumers", "Start a consumer")
         } else {

@@ -190,9 +190,10 @@ impl Shard {
                 .map(|(publish, admission)| (publish.message.total_bytes(), &admission.entries[..]))
         };
         let journaled = accepted(AdmissionResult::needs_journal_record);
+        let recipients = self
+            .monitoring
+            .count_commit(&self.queues, accepted(|_| true));
         self.monitoring.count_transaction(&self.queues, journaled);
-        self.monitoring
-            .count_commit_for_quota(&self.queues, accepted(|_| true));
 
         let PublishFacts {
             mut durable,
@@ -229,6 +230,8 @@ impl Shard {
         for fact in transient_drops {
             self.journal_and_apply(cx, fact, false);
         }
+        self.monitoring
+            .count_stored_commit(&self.queues, &recipients);
         index
     }
 

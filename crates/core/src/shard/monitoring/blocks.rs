@@ -338,6 +338,31 @@ impl Blocks {
         }
     }
 
+    /// Observes a queue to which a commit is about to add `bytes`. The transaction may have begun
+    /// before the space was short.
+    pub(super) fn observe_commit(&mut self, queues: &QueueTable, id: QueueId, bytes: u64) {
+        let measurement = Measurement::of(queues, id);
+        if let Some((quota, _)) = &mut self.quota {
+            let added_bytes = if measurement.is_at_limit { 0 } else { bytes };
+            quota.observe(BacklogId::Queue(id), &measurement, added_bytes);
+        }
+        if !self.pressure.is_near_limit() || self.is_grouped(id, &measurement) {
+            return;
+        }
+        let id = BacklogId::Queue(id);
+        let keeps_up = measurement.has_consumer && measurement.is_empty();
+        if !keeps_up {
+            self.tracked
+                .entry(id)
+                .or_insert_with(|| TrackedBacklog::new(&measurement));
+        }
+        if let Some(tracked) = self.tracked.get_mut(&id) {
+            tracked.update(measurement, self.database_bytes);
+            let is_blocked = tracked.block_if_blamed(queues, id, self.pressure, &self.known);
+            self.blocked_count += usize::from(is_blocked);
+        }
+    }
+
     /// Like [`Self::observe_publish`], for the retained messages.
     pub(super) fn observe_retained(
         &mut self,

@@ -308,6 +308,21 @@ impl Shard {
             && self.has_no_waiting_dead_letters(id)
     }
 
+    /// Whether dead letters keep entering a backlog that has no excess left for them, as in a retry loop.
+    pub(super) fn cannot_stop_dead_letters(&self, id: BacklogId) -> bool {
+        let excess = self.monitoring.blocks.own_excess(id);
+        excess.is_some_and(|excess| excess.remaining_bytes() == 0)
+            && matches!(id, BacklogId::Queue(queue) if self.has_waiting_dead_letters(queue))
+    }
+
+    fn has_waiting_dead_letters(&self, id: QueueId) -> bool {
+        let queues = &self.queues.by_id;
+        queues.dormant(id).is_none()
+            && queues
+                .get(&id)
+                .is_some_and(|queue| queue.pending_dead_letters.is_some())
+    }
+
     /// The dead letters of a temporary queue cannot wait, so a retry loop must stop in front of it.
     fn passes_dead_letters_to_full_backlog(&self, id: QueueId) -> bool {
         let block = self.monitoring.blocks.block_of(BacklogId::Queue(id));

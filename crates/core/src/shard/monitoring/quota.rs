@@ -3,16 +3,12 @@
 //! A periodic scan sums the backlogs. Close to the limit, each publish also corrects that sum by
 //! the change in its targets, so that a flood stops between two scans.
 
-use std::collections::BTreeMap;
-
-use menzil_model::fact::Entry;
-use menzil_model::{Map, QueueId};
+use menzil_model::Map;
 
 use super::backlog::{BacklogId, Measurement};
 use super::excess::Excess;
 use super::stall::StallCredit;
 use super::work::WorkQueues;
-use crate::queue::QueueTable;
 
 /// Publishes are observed once fewer bytes than this are left.
 const NEAR_BYTES: u64 = 512 << 20;
@@ -85,25 +81,6 @@ impl Quota {
             .unwrap_or(measurement.message_bytes);
         self.used_bytes = (self.used_bytes + bytes).saturating_sub(counted_bytes);
         self.is_reached |= self.used_bytes >= self.bytes_max;
-    }
-
-    /// Counts the size and the entries of each message in a transaction that is about to be stored.
-    pub(super) fn observe_transaction<'a>(
-        &mut self,
-        queues: &QueueTable,
-        messages: impl Iterator<Item = (u64, &'a [Entry])>,
-    ) {
-        let mut added: BTreeMap<QueueId, u64> = BTreeMap::new();
-        for (bytes, entries) in messages {
-            for entry in entries {
-                *added.entry(entry.queue).or_default() += bytes;
-            }
-        }
-        for (id, bytes) in added {
-            let measurement = Measurement::of(queues, id);
-            let added_bytes = if measurement.is_at_limit { 0 } else { bytes };
-            self.observe(BacklogId::Queue(id), &measurement, added_bytes);
-        }
     }
 
     pub(super) fn observe_largest(&mut self, backlog: SizedBacklog) {

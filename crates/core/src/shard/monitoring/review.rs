@@ -292,7 +292,8 @@ impl Shard {
                 .block_of(block.cause)
                 .is_some_and(|other| other.cause == block.cause)
             && self.routable_dead_letters(queue).is_some()
-            && !self.queues.by_id.get(&queue).is_some_and(has_caught_up)
+            && (self.cannot_stop_dead_letters(block.cause)
+                || !self.queues.by_id.get(&queue).is_some_and(has_caught_up))
     }
 
     fn block_or_weigh_backlog(&mut self, id: BacklogId, known: &Weights, measured: &mut Weights) {

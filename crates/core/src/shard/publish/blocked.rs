@@ -116,14 +116,20 @@ impl Shard {
         }
     }
 
-    /// Returns the block that the commit of a large transaction would meet. A commit with
-    /// acknowledgements meets none, because it may free more than it stores.
+    /// Returns the block that the commit of a large transaction would meet. One that stores at most
+    /// about twice what it acknowledges meets none, so that workers can continue.
     #[doc(hidden)]
     pub fn find_commit_block(&self, key: ChannelKey) -> Option<PublishBlock> {
         let ChannelMode::Transaction(transaction) = &self.clients.channels.get(&key)?.mode else {
             return None;
         };
-        if transaction.bytes <= FREE_COMMIT_BYTES_MAX || !transaction.settlements.is_empty() {
+        let settled_bytes: u64 = transaction
+            .settlements
+            .iter()
+            .filter_map(|uncommitted| self.queues.by_id.get(&uncommitted.delivery.queue))
+            .map(|queue| queue.index.unsettled_total_bytes() / queue.index.unsettled_count().max(1))
+            .sum();
+        if transaction.bytes <= FREE_COMMIT_BYTES_MAX + 2 * settled_bytes {
             return None;
         }
         let recipients = transaction
@@ -263,14 +269,19 @@ fn is_subtask(properties: &Properties<'_>) -> bool {
 }
 
 fn try_exempt_publish(channel: &mut Channel, block: &PublishBlock, count: u8) -> bool {
+    // A delivery stays unacknowledged until the commit of its settlement.
+    let uncommitted = match &channel.mode {
+        ChannelMode::Transaction(transaction) => transaction.settlements.as_slice(),
+        ChannelMode::Plain | ChannelMode::Confirm { .. } => &[],
+    };
     if block.exemption == Exemption::Draining {
-        return channel
-            .deliveries
-            .iter()
+        let settled_queues = uncommitted.iter().map(|settled| settled.delivery.queue);
+        return settled_queues
+            .chain(channel.deliveries.iter().map(|delivery| delivery.queue))
             .take(EXAMINED_DELIVERIES_MAX)
-            .any(|delivery| block.is_caused_by(delivery.queue));
+            .any(|queue| block.is_caused_by(queue));
     }
-    if channel.deliveries.len() > 0
+    if channel.deliveries.len() + uncommitted.len() > 0
         || (block.exemption == Exemption::Consuming && !channel.consumers.is_empty())
     {
         return true;

@@ -390,9 +390,12 @@ impl Queues {
             return NO_PACKET_ID;
         };
         let is_released = false;
-        session
-            .in_flight
-            .record_sent(item.sequence, item.extent.total_bytes, is_released)
+        let in_flight = &mut session.in_flight;
+        let packet_id = in_flight.record_sent(item.sequence, item.extent.total_bytes, is_released);
+        if queue.memory.is_usage_stale(&queue.index) {
+            self.update_message_memory_usage(target.session, target.slot);
+        }
+        packet_id
     }
 
     /// Sends a PUBLISH to a session's client without enqueuing it.

@@ -267,6 +267,27 @@ fn a_work_queue_and_its_retry_queue_do_not_wait_for_each_other() {
 }
 
 #[test]
+fn an_empty_work_queue_stays_blocked_while_its_retry_loop_is_full() {
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_dead_lettering("work", "retry", &[]);
+    world.declare_dead_lettering("retry", "work", &[("x-message-ttl", Value::I32(1000))]);
+    world.consume(key(1, 1), "work", "worker");
+    feed(&mut world, "work", 300);
+    world.shard.set_pressure(LOW_DISK);
+    let reject_all = Request::Reject {
+        delivery_tag: DeliveryTag(300),
+        multiple: true,
+        requeue: false,
+        method: Rejection::Nack,
+    };
+    world.request(key(1, 1), reject_all);
+    // The expired messages wait for their reads, so new dead letters cannot wait for them.
+    world.answer_fetches = false;
+    world.tick(2000);
+    assert_eq!(blocked(&mut world), ["queue 'retry'", "queue 'work'"]);
+}
+
+#[test]
 fn a_delayed_message_passes_very_many_that_wait_for_a_blocked_queue() {
     let mut world = world_with(&["due", "other"], Pressure::default());
     delayed(&mut world, "direct");

@@ -1,6 +1,6 @@
 //! Backlogs that share their messages, or are blocked only together.
 
-use menzil_core::Request;
+use menzil_core::{Pressure, Request};
 use menzil_model::Table;
 
 use super::{KIB, LOW_DISK, blocked, feed, review, take, world_with};
@@ -124,4 +124,23 @@ fn a_small_backlog_is_blamed_for_the_messages_of_a_polled_queue_too() {
         take(&mut world, "polled", 1);
     }
     assert_eq!(blocked(&mut world), ["queue 'audit'"]);
+}
+
+#[test]
+fn transactions_that_began_before_the_shortage_block_their_queue() {
+    let mut world = world_with(&["abandoned", "tasks"], Pressure::default());
+    let channel = key(1, 1);
+    world.publish("", "tasks", "small");
+    world.request(channel, Request::TxSelect);
+    feed(&mut world, "abandoned", 40);
+    world.shard.set_pressure(LOW_DISK);
+    assert!(world.shard.find_commit_block(channel).is_none());
+    world.request(channel, Request::TxCommit);
+    assert!(world.shard.has_blocks());
+
+    // An acknowledgement frees too little to exempt a large commit.
+    world.consume(channel, "tasks", "worker");
+    world.ack(channel, 1);
+    feed(&mut world, "abandoned", 40);
+    assert!(world.shard.find_commit_block(channel).is_some());
 }
