@@ -29,13 +29,14 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const TRUNCATED_BYTES: usize = 64 << 10;
 
 /// The fields that a payload cannot set. A payload's fields of these names move to `_original`.
-const RESERVED: [&str; 6] = [
+const RESERVED: [&str; 7] = [
     "_id",
     "_topic",
     "_exchange",
     "_routing_key",
     "_received_at",
     "_original",
+    "_scattered_time",
 ];
 
 /// Where a message was published. The ingest rule that stores the message selects the variant.

@@ -236,9 +236,6 @@ impl SeriesWriter {
             target.start_replication();
             has_counted = true;
         }
-        if !self.is_backfilling(cursor) {
-            self.budget.end_backfill();
-        }
         self.is_paused = self.is_backfilling(cursor) && !has_counted;
         if !self.can_backfill(cursor) {
             self.finishing_since = None;
@@ -302,9 +299,10 @@ impl SeriesWriter {
             None => Cow::Borrowed(rows),
         };
         self.mark_scattered(target, &mut rows, from);
-        let (state, skipped) = self
-            .budget
-            .track_append(target, &rows, || series.append(&rows, from, to))?;
+        let is_counting = updates_max > 0 && !self.is_backfilling(from);
+        let (state, skipped) = self.budget.track_append(target, &rows, is_counting, || {
+            series.append(&rows, from, to)
+        })?;
         if (from.last_id..to.last_id).contains(&state.counted_id) {
             self.finishing_since = Some(Instant::now());
         }

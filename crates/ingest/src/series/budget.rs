@@ -48,9 +48,15 @@ const DOCUMENT_BYTES_FACTOR: usize = 4;
 /// How far a backfill without spare space may get ahead of retention.
 const GROWTH_BYTES_MAX: i64 = 1 << 20;
 
+/// The same for new documents. It is more than a backfill can leave.
+const APPEND_GROWTH_BYTES_MAX: i64 = 2 << 20;
+
+/// What the rollups of a new document may take without counting towards that limit.
+const DOCUMENT_ROLLUP_BYTES: usize = 2048;
+
 #[derive(Default)]
 pub(super) struct DiskBudget {
-    /// What a backfill has added since the spare space ran out, less what retention has deleted.
+    /// What counting has added since the spare space ran out, less what retention has deleted.
     /// It is `None` while there is spare space.
     growth_bytes: Option<i64>,
     /// The used part of the share, or `None` while no share applies.
@@ -80,8 +86,13 @@ impl DiskBudget {
 
     /// Returns the limit on the updates of a transaction that stores new documents.
     pub(super) fn for_append(&mut self, target: &Target<'_>, documents: usize) -> usize {
-        self.fitting_updates(target)
-            .max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
+        let updates = self.fitting_updates(target);
+        if updates >= UPDATES_MIN {
+            self.growth_bytes = None;
+        } else if *self.growth_bytes.get_or_insert(0) >= APPEND_GROWTH_BYTES_MAX {
+            return 0;
+        }
+        updates.max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
     }
 
     /// Whether a backfill could count the rest of a batch, so that an append need not count it all.
@@ -97,10 +108,6 @@ impl DiskBudget {
             return Some(updates);
         }
         (*self.growth_bytes.get_or_insert(0) < GROWTH_BYTES_MAX).then_some(UPDATES_MIN)
-    }
-
-    pub(super) fn end_backfill(&mut self) {
-        self.growth_bytes = None;
     }
 
     /// Returns how many updates fit into the spare space of this node, and of a majority in a cluster.
@@ -123,23 +130,34 @@ impl DiskBudget {
         u64::MAX
     }
 
-    /// Stores and counts new documents, and accounts for the space that they take.
+    /// Stores new documents, and accounts for the space that they take. `is_counting` is false if they
+    /// wait for a backfill.
     pub(super) fn track_append<T>(
         &mut self,
         target: &Target<'_>,
         rows: &[Row],
+        is_counting: bool,
         append: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let Some(used_bytes) = &mut self.used_share_bytes else {
+        if self.growth_bytes.is_none() && self.used_share_bytes.is_none() {
             return append();
-        };
+        }
         let mut added_bytes = 0;
         let result = target.measure_growth(Some(&mut added_bytes), append)?;
-        let paid_bytes =
-            rows.iter().map(|row| row.doc.len()).sum::<usize>() * DOCUMENT_BYTES_FACTOR;
-        *used_bytes = used_bytes
-            .saturating_add_signed(added_bytes)
-            .saturating_sub(paid_bytes as u64);
+        let document_bytes: usize = rows.iter().map(|row| row.doc.len()).sum();
+        if let Some(used_bytes) = &mut self.used_share_bytes {
+            *used_bytes = used_bytes
+                .saturating_add_signed(added_bytes)
+                .saturating_sub((document_bytes * DOCUMENT_BYTES_FACTOR) as u64);
+        }
+        if let Some(growth_bytes) = &mut self.growth_bytes
+            && is_counting
+        {
+            // Small documents make up for earlier growth, but save nothing for later.
+            let free_bytes = (document_bytes + rows.len() * DOCUMENT_ROLLUP_BYTES) as u64;
+            let total_bytes = (*growth_bytes + added_bytes).saturating_sub_unsigned(free_bytes);
+            *growth_bytes = total_bytes.max(0.min(*growth_bytes));
+        }
         Ok(result)
     }
 

@@ -128,11 +128,11 @@ def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
         rule = {"collection": "readings", "exchange": "amq.topic", "time_field": "ts", "split_path": "r",
                 "series": True}
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
-        batch = {"r": [{"ts": START - days * DAY} for days in range(500)]} | {f"f{n}": 0.5 for n in range(100)}
+        batch = {"r": [{"ts": START - n * 16 * HOUR} for n in range(500)]} | {f"f{n}": 0.5 for n in range(100)}
         ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
         until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule | {"fields": [{"name": "f1"}]})
-        assert len(ask(cluster, "GET", f"{AT}?field=f1&step=1d")) == 500
+        assert len(ask(cluster, "GET", f"{AT}?field=f1&step=1h")) == 500
 
 
 def test_the_devices_of_one_topic_leave_series_for_others(node, sink):
@@ -272,11 +272,41 @@ def test_scattered_times_of_one_device_do_not_pause_the_others(short_of_space, u
     until(lambda: counted(own, field="f1") == 2000 and "series_limit" not in findings(own), limit=120)
 
 
+@pytest.mark.parametrize("times", [
+    [one["ts"] + second * 1000 for one in scattered(1000) for second in (0, 1)],
+    [START - days * DAY for days in range(2400, 400, -1)],
+], ids=["pairs", "advancing"])
+def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space, until, times):
+    own = short_of_space
+    set_rule(own)
+    fields = {f"f{n}": n + 0.5 for n in range(100)}
+    send(own, one_each(*({"ts": ts} | fields for ts in times), topic="site/a/broken"))
+    send(own, one_each({"ts": START, "temp": 4, "_scattered_time": True}, topic="site/a/good"))
+    send(own, one_each({"ts": START + 1, "temp": 5, "_scattered_time": True}, topic="site/a/good"))
+    until(lambda: counted(own, field="temp") == 2, limit=120)
+    assert 0 < counted(own, field="f1") < 150
+
+
+def test_small_transactions_keep_to_the_budget_too(small_disk, until):
+    limit = 8 << 20
+    with contextlib.closing(Node(small_disk / "data", [f"disk_free_limit={limit}", "segment_bytes=1 MiB"])) as own:
+        own.start()
+        set_rule(own)
+        fields = {f"f{n}": n + 0.5 for n in range(500)}
+        for number in range(2000):
+            send(own, one_each({"ts": START - number * 4 * HOUR} | fields))
+            until(lambda: listed(own)["count"] == number + 1, limit=60, pause=0.001)  # noqa: B023
+            assert shutil.disk_usage(small_disk).free > limit
+            if number % 10 == 0 and "series_paused" in findings(own):
+                return
+        pytest.fail("the series did not pause")
+
+
 def test_a_backlog_in_order_waits_for_space_and_loses_no_reading(short_of_space, until):
     own = short_of_space
     set_rule(own, max_age_seconds=1)
-    fields = {f"f{n}": n + 0.5 for n in range(100)}
-    send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(2000)), topic="site/a/van"))
+    fields = {f"f{n}": n + 0.5 for n in range(200)}
+    send(own, one_each(*({"ts": START - n * 4 * HOUR} | fields for n in range(2000)), topic="site/a/van"))
     send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
     until(lambda: "series_paused" in findings(own), limit=120)
     add_space(own, until)
@@ -291,7 +321,8 @@ def test_a_fleet_with_scattered_times_spares_a_backlog_on_its_topic_and_still_ra
     send(own, one_each(*(one | {"id": n % 300} for n, one in enumerate(scattered(15_000, **fields)))))
     send(own, one_each(*({"ts": START + n * HOUR // 4, "id": "van", "load": n} for n in range(300))))
     until(lambda: counted(own, field="load") == 300, limit=120)
-    assert "'site/a/x/" in findings(own)["series_limit"] and "series_paused" not in findings(own)
+    until(lambda: "'site/a/x/" in findings(own).get("series_limit", ""), limit=60)
+    assert "series_paused" not in findings(own)
 
     send(own, one_each({"ts": START - 9000 * DAY, "id": 1, "temp": 15}))
     excursions = until(lambda: own.api().get(f"{AT}/excursions")["excursions"], limit=60)
