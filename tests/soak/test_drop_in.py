@@ -77,12 +77,21 @@ def test_mosquitto_gets_folders_that_belong_to_root(podman, config, tmp_path):
     assert "listening" in (tmp_path / "log" / "mosquitto.log").read_text()
 
 
-def test_without_a_mount_the_data_is_on_an_anonymous_volume(podman, config):
-    start(podman, config)
+@pytest.mark.parametrize("options", [[], ["--user=1883:1883"]])
+def test_without_a_mount_the_data_is_on_an_anonymous_volume(podman, config, options):
+    start(podman, config, *options)
     shell(podman, "mosquitto_pub -t fridge -m warm -r -q 1")
     [volume] = podman("volume", "ls", "--quiet").split()
     podman("rm", "--force", "--time", "0", "broker")
-    start(podman, config, f"--volume={volume}:/var/lib/menzil")
+    start(podman, config, *options, f"--volume={volume}:/var/lib/menzil")
+    assert retained(podman) == "warm\n"
+
+
+def test_a_file_that_only_root_can_read_is_used(podman, config, tmp_path):
+    (tmp_path / "config" / "mosquitto.conf").chmod(0o600)
+    start(podman, f"{config}:ro")
+    assert_runs_as(podman, 1883)
+    shell(podman, "mosquitto_pub -t fridge -m warm -r -q 1")
     assert retained(podman) == "warm\n"
 
 

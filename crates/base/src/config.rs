@@ -41,7 +41,7 @@ pub use declaration::is_reloadable;
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
 pub use ingest_field::IngestField;
-pub use layers::{ConfigError, Flag, Sources, edit_distance, load, load_with_notices};
+pub use layers::{ConfigError, FileKind, Flag, Sources, edit_distance, load, load_with_notices};
 pub use options::{name_value_pairs, normalize_url_path};
 pub use reading_alert::ReadingAlert;
 pub use settings::Settings;

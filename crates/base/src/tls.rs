@@ -18,6 +18,7 @@ mod records;
 mod revocation;
 mod subject;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_tls::provider;
@@ -86,11 +87,20 @@ impl Tls {
     }
 
     /// Loads the configuration for new settings without applying it. This is the step of a reload
-    /// that can fail.
-    pub fn prepare(&self, settings: &Settings) -> Result<Option<ListenerConfigs>, String> {
-        self.current_configs()
-            .map(|configs| configs.reload(settings))
-            .transpose()
+    /// that can fail. `names` has the name in `settings` of each running listener that follows them.
+    pub fn prepare(
+        &self,
+        settings: &Settings,
+        names: &BTreeMap<String, String>,
+    ) -> Result<Option<ListenerConfigs>, String> {
+        let current = self.current_configs();
+        if current.is_none() && names.is_empty() {
+            return Ok(None);
+        }
+        current
+            .unwrap_or_default()
+            .reload(settings, names)
+            .map(Some)
     }
 
     /// Applies the configuration that [`Tls::prepare`] has loaded.

@@ -101,7 +101,7 @@ fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
 /// signal.
 async fn watch_tls(node: Arc<Node>) {
     let interval = Duration::from_secs(node.settings.tls_watch_seconds);
-    if interval.is_zero() || !node.settings.has_tls() {
+    if interval.is_zero() {
         return;
     }
     let mut last_failure = None;

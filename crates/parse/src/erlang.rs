@@ -29,7 +29,8 @@ pub enum Value {
     List(Vec<Term>),
     /// A tuple.
     Tuple(Vec<Term>),
-    /// A call such as `module:function(1)`, with its name and its arguments.
+    /// A call such as `module:function(1)`, with its name and its arguments. A reference to a function
+    /// has the name `fun`, and the last item of a list with its tail has the name `|`.
     Call(String, Vec<Term>),
 }
 
@@ -113,7 +114,9 @@ impl<'a> Parser<'a> {
         let line = self.line;
         let inner = |parser: &mut Self| parser.term(depth + 1);
         let value = if self.take("[") {
-            Value::List(self.items("]", inner)?)
+            Value::List(self.items("]", |parser| parser.list_item(depth + 1))?)
+        } else if self.take("$") {
+            Value::Number(u32::from(self.character()?).to_string())
         } else if self.take("{") {
             Value::Tuple(self.items("}", inner)?)
         } else if self.take("#{") {
@@ -126,7 +129,11 @@ impl<'a> Parser<'a> {
             Value::Text(self.strings()?)
         } else if self.rest.starts_with(|c: char| c.is_ascii_lowercase()) {
             let name = self.take_while(|c| c.is_alphanumeric() || "_@:".contains(c));
-            if self.take("(") {
+            if name == "fun" {
+                self.skip_blanks();
+                self.take_while(|c| c.is_alphanumeric() || "_@:/".contains(c));
+                Value::Call(name.to_owned(), Vec::new())
+            } else if self.take("(") {
                 Value::Call(name.to_owned(), self.items(")", inner)?)
             } else {
                 Value::Atom(name.to_owned())
@@ -151,6 +158,27 @@ impl<'a> Parser<'a> {
             items.push(item(self)?);
         }
         Ok(items)
+    }
+
+    /// Parses an item of a list, with the tail that may follow it.
+    fn list_item(&mut self, depth: usize) -> Result<Term, Error> {
+        let head = self.term(depth)?;
+        if !self.take("|") {
+            return Ok(head);
+        }
+        Ok(Term {
+            line: head.line,
+            value: Value::Call("|".to_owned(), vec![head, self.term(depth)?]),
+        })
+    }
+
+    /// Parses what follows the `$` of a character's code.
+    fn character(&mut self) -> Result<char, Error> {
+        let missing = self.error("a character after the $");
+        match self.next_char().ok_or(missing)? {
+            '\\' => self.escaped(),
+            c => Ok(c),
+        }
     }
 
     fn map_pair(&mut self, depth: usize) -> Result<Term, Error> {
@@ -349,6 +377,7 @@ mod tests {
     fn other_spellings_have_the_same_value() {
         for (text, same) in [
             ("16#FF", "255"),
+            (r"[$a, $\n]", "[97, 10]"),
             ("1_000.", "1000"),
             (r#""a%" "\s\101\x42\q""#, r#"<<"a% ABq">>"#),
             ("<<104,\"i\">>", "\"hi\""),

@@ -8,7 +8,7 @@ mod names;
 
 use std::sync::Arc;
 
-use menzil_base::config::{Protocol, Settings};
+use menzil_base::config::{Listener, Protocol};
 use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::outbound::Outbound;
 
@@ -29,7 +29,7 @@ impl service::Service for Service {
         }
     }
 
-    fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
-        self.mqtt.reload(settings, rules);
+    fn reload(&self, listener: &Listener, rules: Option<Arc<TopicRules>>) {
+        self.mqtt.reload(listener, rules);
     }
 }

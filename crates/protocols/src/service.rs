@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::config::{Protocol, Settings, name_value_pairs};
+use menzil_base::config::{Listener, Protocol, name_value_pairs};
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
@@ -31,7 +31,7 @@ pub trait Service: Send + Sync {
     }
 
     /// Applies the listener's reloaded settings.
-    fn reload(&self, _settings: &Settings, _rules: Option<Arc<TopicRules>>) {}
+    fn reload(&self, _listener: &Listener, _rules: Option<Arc<TopicRules>>) {}
 }
 
 /// An accepted socket, after its PROXY header and TLS handshake.

@@ -1,21 +1,99 @@
 //! Reloads users, anonymous access, TLS files, topic rules (the MQTT access control lists) and the
-//! redirection of MQTT clients on SIGHUP, and turns listeners on or off. If any of them cannot be
-//! loaded, nothing changes.
+//! limits and redirection of MQTT clients on SIGHUP, and turns listeners on or off. If any of them
+//! cannot be loaded, nothing changes.
+
+mod changes;
+mod successors;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_base::config::{self, Address, Anonymous, Listener, Settings, Sources};
+use menzil_base::config::{self, Anonymous, FileKind, Listener, Settings, Sources};
 use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
-use menzil_node::driver::reloads::ReloadOutcome;
-use toml::{Table, Value};
+use menzil_node::driver::reloads::{ReloadOutcome, Reloaded};
 
+use self::changes::Changes;
+use self::successors::{Succession, limit_anonymous_access};
 use crate::serving::Serving;
 
-/// The settings that the last reload has applied, by listener. It is empty before the first reload.
-pub(crate) type AppliedSettings = BTreeMap<String, Settings>;
+/// What the start or the last reload has applied.
+pub(crate) struct Applied {
+    settings: Settings,
+    /// The listeners by their names at the start. It is empty before the first reload.
+    listeners: BTreeMap<String, Listener>,
+}
+
+impl Applied {
+    pub(crate) fn at_start(settings: &Settings) -> Self {
+        Self {
+            settings: settings.clone(),
+            listeners: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the reloaded form of each running listener, by its name.
+    fn reload_listeners(
+        &self,
+        successions: &[Succession<'_>],
+        reloaded: &[Listener],
+        file: FileKind,
+    ) -> BTreeMap<String, Listener> {
+        let mut by_name = BTreeMap::new();
+        for succession in successions {
+            let running = succession.running;
+            let current = self.listeners.get(&running.name).unwrap_or(running);
+            let mut listener = succession.reloaded_listener(current, reloaded);
+            // Without any listener, mosquitto admits anonymous clients, but only from its start.
+            let is_implicit = file == FileKind::Mosquitto
+                && listener.settings.mqtt_anonymous == Anonymous::Loopback;
+            if is_implicit {
+                limit_anonymous_access(&mut listener, running);
+            }
+            if file == FileKind::Empty {
+                limit_anonymous_access(&mut listener, current);
+            }
+            by_name.insert(running.name.clone(), listener);
+        }
+        by_name
+    }
+
+    /// Keeps the limits on `guest` and on the loopback users, which apply to every listener.
+    fn keep_login_limits(&self, settings: &mut Settings) {
+        settings.guest &= self.settings.guest;
+        for user in &self.settings.loopback_users {
+            if !settings.loopback_users.contains(user) {
+                settings.loopback_users.push(user.clone());
+            }
+        }
+    }
+
+    /// An MQTT listener can have its own users and topic rules, which are stored under a name called
+    /// its scope. If the scopes change, a listener without a successor would get the wrong ones.
+    fn check_scopes(
+        &self,
+        settings: &Settings,
+        successions: &[Succession<'_>],
+    ) -> Result<(), String> {
+        let have_changed = scopes(settings)? != scopes(&self.settings)?;
+        for succession in successions {
+            let running = succession.running;
+            let may_continue = match succession.successor() {
+                Some(new) => new.mount_point == running.mount_point,
+                None => !have_changed,
+            };
+            if running.protocol.accepts_mqtt() && !may_continue {
+                return Err(format!(
+                    "the listener on {} has another mount point, or was changed together with the \
+                     files of listeners: restart",
+                    running.address
+                ));
+            }
+        }
+        Ok(())
+    }
+}
 
 /// Reloads the settings and logs the outcome. This reads files, so it must not run on a
 /// connection's task.
@@ -23,45 +101,44 @@ pub(crate) async fn reload(
     node: &Node,
     serving: &mut Serving,
     sources: &Sources,
-    applied: &mut AppliedSettings,
+    applied: &mut Applied,
 ) -> ReloadOutcome {
-    let error = try_reload(node, serving, sources, applied).await.err();
-    node.unapplied_configuration
-        .lock()
-        .reload_error
-        .clone_from(&error);
-    if let Some(reason) = error {
-        log::error(
+    let outcome = try_reload(node, serving, sources, applied).await;
+    node.unapplied_configuration.lock().reload_error = outcome.as_ref().err().cloned();
+    match &outcome {
+        Ok(_) => log::info("reloaded users, topic rules, redirections and TLS", &[]),
+        Err(reason) => log::error(
             "configuration not reloaded; keeping the previous settings",
-            &[("why", &reason)],
-        );
-        return Err(reason);
+            &[("why", reason)],
+        ),
     }
-    log::info("reloaded users, topic rules, redirections and TLS", &[]);
-    Ok(serving.open_listener_names())
+    outcome
 }
 
 async fn try_reload(
     node: &Node,
     serving: &mut Serving,
     sources: &Sources,
-    applied: &mut AppliedSettings,
-) -> Result<(), String> {
+    applied: &mut Applied,
+) -> ReloadOutcome {
     let mut settings = config::load(sources).map_err(|error| error.to_string())?;
     if trial::is_active() {
         crate::trial::restrict(&mut settings);
     }
-    let listeners = settings_by_running_listener(&node.settings, &settings, applied)?;
-    // An MQTT listener can have its own users and topic rules, which are stored under a name called
-    // its scope. Running listeners keep their scopes, so after a change they would get the wrong
-    // users and rules, or none.
-    if scopes(&settings)? != scopes(&node.settings)? {
-        let reason = "the listeners that have their own files or mount point have changed: restart";
-        return Err(reason.to_owned());
+    let file = sources.file_kind();
+    let reloaded = settings.listeners()?;
+    let running: Vec<_> = serving.listeners().collect();
+    let successions = successors::match_listeners(&running, &reloaded);
+    applied.check_scopes(&settings, &successions)?;
+    // An empty file is usually the result of a failed template.
+    if file == FileKind::Empty || successions.iter().any(Succession::is_outdated) {
+        applied.keep_login_limits(&mut settings);
     }
+    let listeners = applied.reload_listeners(&successions, &reloaded, file);
     let rules = TopicRules::load(&settings)?.map(Arc::new);
-    let tls = node.tls.prepare(&settings)?;
-    let changes = Changes::between(&node.settings, serving, &settings)?;
+    let tls_names = successors::tls_names(&successions);
+    let tls = node.tls.prepare(&settings, &tls_names)?;
+    let changes = Changes::between(&node.settings, &settings, &successions, &reloaded);
     let switches = Serving::prepare(&settings, &changes.switched_listeners).await?;
     let previous_users = node.users.table();
 
@@ -71,9 +148,14 @@ async fn try_reload(
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
     for (name, service) in serving.services() {
-        service.reload(listeners.get(name).unwrap_or(&settings), rules.clone());
+        if let Some(listener) = listeners.get(name) {
+            service.reload(listener, rules.clone());
+        }
     }
-    *applied = listeners;
+    *applied = Applied {
+        settings,
+        listeners,
+    };
 
     node.topic_rules.lock().clone_from(&rules);
     for connection in node.connections.lock().values() {
@@ -88,115 +170,13 @@ async fn try_reload(
     for key in &changes.after_restart {
         log::warn("a changed setting needs a restart", &[("setting", key)]);
     }
-    Ok(())
+    Ok(Reloaded {
+        listeners: serving.open_listener_names(),
+        after_restart: changes.after_restart.into_iter().collect(),
+    })
 }
 
-/// Returns the new settings of each running listener. A listener is found by its address, because the
-/// name of one in `mosquitto.conf` depends on its options.
-fn settings_by_running_listener(
-    running: &Settings,
-    reloaded: &Settings,
-    applied: &AppliedSettings,
-) -> Result<AppliedSettings, String> {
-    let listeners = reloaded.listeners()?;
-    let mut by_name = BTreeMap::new();
-    for old in running.listeners()? {
-        let same = listeners
-            .iter()
-            .filter(|new| new.address == old.address && new.protocol == old.protocol)
-            .min_by_key(|new| new.name != old.name);
-        let mut settings = match same {
-            // Certificates and client CAs are stored by name.
-            Some(new)
-                if new.name != old.name && old.is_tls && old.address.host_and_port().is_some() =>
-            {
-                return Err(format!(
-                    "the TLS listener on {} has changed: restart",
-                    old.address
-                ));
-            }
-            Some(new) => new.settings.clone(),
-            None => listeners
-                .iter()
-                .find(|new| new.name == old.name)
-                .map_or(reloaded, |new| &new.settings)
-                .clone(),
-        };
-        if same.is_none_or(|new| has_other_restrictions(&old, new)) {
-            limit_anonymous_access(
-                &mut settings,
-                applied.get(&old.name).unwrap_or(&old.settings),
-            );
-        }
-        by_name.insert(old.name, settings);
-    }
-    Ok(by_name)
-}
-
-/// Whether the limits on anonymous clients have changed in a way that needs a restart.
-fn has_other_restrictions(old: &Listener, new: &Listener) -> bool {
-    old.is_tls != new.is_tls
-        || old.settings.mqtt_anonymous_user != new.settings.mqtt_anonymous_user
-        || old.settings.mqtt_virtual_host != new.settings.mqtt_virtual_host
-        || old.settings.mqtt_exchange != new.settings.mqtt_exchange
-        || old.settings.mqtt_certificate_login != new.settings.mqtt_certificate_login
-}
-
-/// Keeps a listener from gaining anonymous access that is meant for another address or other limits.
-fn limit_anonymous_access(settings: &mut Settings, current: &Settings) {
-    settings.mqtt_anonymous = match (current.mqtt_anonymous, settings.mqtt_anonymous) {
-        (Anonymous::Never, _) | (_, Anonymous::Never) => Anonymous::Never,
-        (Anonymous::Always, Anonymous::Always) => Anonymous::Always,
-        (Anonymous::Loopback, _) | (_, Anonymous::Loopback) => Anonymous::Loopback,
-    };
-    settings.mqtt_unverified_users &= current.mqtt_unverified_users;
-    settings.mqtt_unknown_as_anonymous &= current.mqtt_unknown_as_anonymous;
-}
-
-/// The changed settings that the services do not reload.
-struct Changes {
-    /// The listeners to turn on or off.
-    switched_listeners: Vec<String>,
-    after_restart: Vec<String>,
-}
-
-impl Changes {
-    fn between(started: &Settings, serving: &Serving, reloaded: &Settings) -> Result<Self, String> {
-        let mut running = restart_settings(started);
-        let mut switched = Vec::new();
-        let mut opened = Vec::new();
-        for new in reloaded.listeners()? {
-            // The listeners in `mqtt_listeners` have no setting of their own, and need a restart.
-            let old = serving.listeners().find(|old| old.name == new.name);
-            let (Some(old), Some(value)) = (old, running.get_mut(&new.name)) else {
-                continue;
-            };
-            *value = old.address.to_string().into();
-            match (old.address == Address::off(), new.address == Address::off()) {
-                (true, false) => opened.push(new.name),
-                (false, true) => switched.push(new.name),
-                (true, true) | (false, false) => {}
-            }
-        }
-        let mut after_restart: Vec<String> = restart_settings(reloaded)
-            .into_iter()
-            .filter(|(key, value)| running.get(key) != Some(value))
-            .map(|(key, _)| key)
-            .filter(|key| !switched.contains(key))
-            .collect();
-        // Another changed setting might restrict a new listener, which then waits for the restart.
-        if after_restart.iter().all(|key| opened.contains(key)) {
-            switched.append(&mut after_restart);
-        }
-        Ok(Self {
-            switched_listeners: switched,
-            after_restart,
-        })
-    }
-}
-
-/// Identifies an MQTT listener that has its own users, topic rules or mount point (topic prefix). A
-/// reload must not change these fields.
+/// Identifies an MQTT listener that has its own users, topic rules or mount point (topic prefix).
 #[derive(PartialEq)]
 struct ListenerScope {
     /// The name under which the listener's own users and rules are stored.
@@ -215,19 +195,4 @@ fn scopes(settings: &Settings) -> Result<Vec<ListenerScope>, String> {
         });
     }
     Ok(scopes)
-}
-
-/// Returns the settings that only a restart changes, as a table for comparison.
-fn restart_settings(settings: &Settings) -> Table {
-    let mut table = Table::try_from(settings).unwrap_or_default();
-    table.retain(|key, _| !config::is_reloadable(key));
-    // A listener's overrides have the names of the general settings without the prefix `mqtt_`.
-    if let Some(Value::Table(listeners)) = table.get_mut("mqtt_listeners") {
-        for (_, listener) in listeners {
-            if let Value::Table(overrides) = listener {
-                overrides.retain(|key, _| !config::is_reloadable(&format!("mqtt_{key}")));
-            }
-        }
-    }
-    table
 }

@@ -28,7 +28,7 @@ use tokio::task::JoinHandle;
 use crate::error::StartErrorKind;
 use crate::listeners::Listeners;
 use crate::recovery::{finish_single_server_recovery, recover_node};
-use crate::reload::reload;
+use crate::reload::{Applied, reload};
 use crate::signals::{Request, Signals};
 use crate::{backup, member, restored, standby, trial};
 
@@ -355,7 +355,7 @@ async fn serve_clients(
     ready(&listening);
     systemd::notify("READY=1");
 
-    let mut applied = crate::reload::AppliedSettings::new();
+    let mut applied = Applied::at_start(&node.settings);
     let signal = loop {
         let waiting = tokio::select! {
             request = signals.next() => match request {

@@ -28,11 +28,12 @@ pub fn exit_on_early_signal() -> io::Result<()> {
 }
 
 /// Keeps SIGUSR1 and SIGUSR2 from ending the process. They ask mosquitto to save its data and to print
-/// its subscriptions. Menzil's data is always saved.
+/// its subscriptions. Menzil's data is always saved. SIGHUP, too, has no effect until the server
+/// listens for it.
 #[doc(hidden)]
 pub fn ignore_user_signals() -> io::Result<()> {
-    use signal_hook::consts::{SIGUSR1, SIGUSR2};
-    for signal in [SIGUSR1, SIGUSR2] {
+    use signal_hook::consts::{SIGHUP, SIGUSR1, SIGUSR2};
+    for signal in [SIGUSR1, SIGUSR2, SIGHUP] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     Ok(())

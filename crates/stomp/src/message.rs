@@ -38,7 +38,10 @@ impl PropertyEncoder {
                 b"content-type" => properties.content_type = text()?,
                 b"content-encoding" => properties.content_encoding = text()?,
                 b"persistent" => properties.delivery_mode = delivery_mode(value)?,
-                b"priority" => properties.priority = Some(parse_number_header("priority", value)?),
+                b"priority" => {
+                    let priority: u64 = parse_number_header("priority", value)?;
+                    properties.priority = Some(u8::try_from(priority).unwrap_or(u8::MAX));
+                }
                 b"correlation-id" => properties.correlation_id = text()?,
                 b"reply-to" => properties.reply_to = text()?,
                 b"expiration" => properties.expiration = text()?,

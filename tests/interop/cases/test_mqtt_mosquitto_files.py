@@ -63,13 +63,11 @@ def test_each_line_of_the_acl_is_for_whom_mosquitto_means_it(menzil, tmp_path):
 
 
 def test_a_mistake_is_named_by_its_line_and_nothing_starts(menzil, tmp_path):
-    for setting, line, advice in (("password", "bob:hunter2", "mosquitto_passwd -U"),
-                                  ("password", PASSWORD_FILE.splitlines()[3].replace("101", "4000000000"), "within the cost limits"),
-                                  ("acl", "topic raed a", "readwrite or deny"), ("acl", "topic a/#/b", "not a valid topic filter"),
+    for setting, line, advice in (("acl", "topic raed a", "readwrite or deny"), ("acl", "topic a/#/b", "not a valid topic filter"),
                                   ("acl", "group a", "user NAME")):
         (tmp_path / "bad").write_text(f"\n{line}\n")
         command = ["env", f"MENZIL_MQTT_{setting.upper()}_FILE={tmp_path}/bad", os.environ["INTEROP_BINARY"], "server",
                    "--data-dir", tmp_path / "data", "--amqp", "off", "--mqtt", "off", "--http", "off", "--metrics", "off"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60)
         assert done.returncode == 1 and "bad:2: " in done.stderr and advice in done.stderr, done.stderr
-        assert "hunter2" not in done.stderr and not (tmp_path / "data").exists()
+        assert not (tmp_path / "data").exists()

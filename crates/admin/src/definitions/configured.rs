@@ -2,15 +2,20 @@
 //!
 //! Invariant: leaving out an entry never gives a user access that the file would have removed.
 
+use std::collections::BTreeSet;
+
 use menzil_base::config::Settings;
 use menzil_node::auth::users::Users;
+use menzil_node::metadata::changes::VHOST_LIMITS;
 use serde_json::json;
 
-use super::file::DefinitionsFile;
+use super::file::{Binding, DefinitionsFile};
 use super::{EntryLocation, ImportError, ParsedDefinitions, plan, syntax};
 
 /// The global parameter with the hash of the files that were last imported at a start.
 pub(super) const IMPORTED_HASH: &str = "imported_definition_hash_value";
+
+const CONNECTIONS_LIMIT: &str = "max-connections";
 
 /// Each skipped entry costs one more pass over the files, so the start fails beyond this number.
 const SKIPPED_MAX: usize = 200;
@@ -23,6 +28,8 @@ pub struct ConfiguredDefinitions {
     pub(super) digest: Option<String>,
     /// The errors of the entries that are left out, with their locations in the whole files.
     pub(super) skipped: Vec<ImportError>,
+    /// The further bindings of objects that were left out.
+    dependent_bindings: Vec<EntryLocation>,
 }
 
 impl ConfiguredDefinitions {
@@ -31,6 +38,7 @@ impl ConfiguredDefinitions {
             files,
             digest,
             skipped: Vec::new(),
+            dependent_bindings: Vec::new(),
         }
     }
 
@@ -44,6 +52,7 @@ impl ConfiguredDefinitions {
     ) -> Result<(), ImportError> {
         // The state may have changed since an earlier call, for example by a restore.
         self.skipped.clear();
+        self.dependent_bindings.clear();
         loop {
             let Err(mut error) = plan::build_plans(self.usable_entries()?).and_then(&mut attempt)
             else {
@@ -52,22 +61,82 @@ impl ConfiguredDefinitions {
             let Some(location) = error.entry else {
                 return Err(error);
             };
-            let may_skip = !error.is_temporary
-                && self.skipped.len() < SKIPPED_MAX
-                && !self.may_restrict_access(location, settings, users)?;
             error.entry = Some(self.original_location(location));
-            if !may_skip {
+            if error.is_temporary || self.may_restrict_access(location, settings, users)? {
                 return Err(error);
             }
+            if self.skipped.len() >= SKIPPED_MAX {
+                error.what = format!(
+                    "{}; a start leaves out at most {SKIPPED_MAX} unusable entries, so correct the file",
+                    error.what
+                );
+                return Err(error);
+            }
+            let others = self.bindings_with_the_same_cause(&error)?;
+            if !others.is_empty() {
+                error.what = format!(
+                    "{}; its {} other bindings are left out too",
+                    error.what,
+                    others.len()
+                );
+            }
+            self.dependent_bindings.extend(others);
             self.skipped.push(error);
         }
     }
 
-    fn usable_entries(&self) -> Result<DefinitionsFile, ImportError> {
+    /// If a binding has failed for an object that was left out, returns that object's other bindings.
+    fn bindings_with_the_same_cause(
+        &self,
+        error: &ImportError,
+    ) -> Result<Vec<EntryLocation>, ImportError> {
+        let Some(EntryLocation("bindings", failed)) = error.entry else {
+            return Ok(Vec::new());
+        };
+        let objects = self.all_entries()?.objects;
+        let object_at = |EntryLocation(section, index)| match section {
+            "exchanges" => objects
+                .exchanges
+                .get(index)
+                .map(|one| ("exchange", &one.vhost, &one.name)),
+            "queues" => objects
+                .queues
+                .get(index)
+                .map(|one| ("queue", &one.vhost, &one.name)),
+            _ => None,
+        };
+        for (kind, vhost, name) in self.skipped_locations().filter_map(object_at) {
+            let uses_it = |binding: &Binding| {
+                let is_source = kind == "exchange" && binding.source == *name;
+                let is_destination =
+                    binding.destination_type == kind && binding.destination == *name;
+                binding.vhost == *vhost && (is_source || is_destination)
+            };
+            // An object that was left out may still exist from an earlier start.
+            let is_missing = error.what.contains(&format!("no {kind} '{name}'"));
+            if is_missing && objects.bindings.get(failed).is_some_and(uses_it) {
+                let skipped: BTreeSet<_> = self.skipped_indexes("bindings").collect();
+                let is_other = |index: &usize| *index != failed && !skipped.contains(index);
+                let bindings = objects.bindings.iter().enumerate();
+                return Ok(bindings
+                    .filter(|(index, binding)| is_other(index) && uses_it(binding))
+                    .map(|(index, _)| EntryLocation("bindings", index))
+                    .collect());
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    fn all_entries(&self) -> Result<DefinitionsFile, ImportError> {
         let mut combined = DefinitionsFile::default();
         for file in &self.files {
             combined.append(syntax::read(file)?);
         }
+        Ok(combined)
+    }
+
+    fn usable_entries(&self) -> Result<DefinitionsFile, ImportError> {
+        let mut combined = self.all_entries()?;
         let mut locations: Vec<_> = self.skipped_locations().collect();
         locations.sort_unstable_by_key(|EntryLocation(_, index)| std::cmp::Reverse(*index));
         for location in locations {
@@ -82,14 +151,17 @@ impl ConfiguredDefinitions {
         Ok(combined)
     }
 
-    /// Whether the entry concerns a user who can log in, and could take a password or a right away.
+    /// Whether the entry could close a virtual host, or take a password or a right from a user who can
+    /// log in.
     fn may_restrict_access(
         &self,
         EntryLocation(section, index): EntryLocation,
         settings: &Settings,
         users: &Users,
     ) -> Result<bool, ImportError> {
-        let catalog = self.usable_entries()?.catalog;
+        let DefinitionsFile {
+            catalog, objects, ..
+        } = self.usable_entries()?;
         let exists = |name: &str| {
             name == settings.default_user
                 || super::at_start::catalog_draft(settings, users, &[])
@@ -124,6 +196,14 @@ impl ConfiguredDefinitions {
                 .topic_permissions
                 .get(index)
                 .is_none_or(|entry| applies(&entry.user, &entry.vhost)),
+            // A limit of 0 connections closes a virtual host.
+            "parameters" => objects.parameters.get(index).is_none_or(|entry| {
+                entry.component == VHOST_LIMITS && entry.value.get(CONNECTIONS_LIMIT).is_some()
+            }),
+            "vhosts" => catalog
+                .vhosts
+                .get(index)
+                .is_none_or(|vhost| vhost.limits.0.contains_key(CONNECTIONS_LIMIT)),
             // These map certificates and ports to virtual hosts.
             "global_parameters" => true,
             _ => false,
@@ -132,11 +212,7 @@ impl ConfiguredDefinitions {
 
     /// Converts a location among the usable entries to one among all entries.
     fn original_location(&self, EntryLocation(section, mut index): EntryLocation) -> EntryLocation {
-        let mut earlier: Vec<_> = self
-            .skipped_locations()
-            .filter(|location| location.0 == section)
-            .map(|location| location.1)
-            .collect();
+        let mut earlier: Vec<_> = self.skipped_indexes(section).collect();
         earlier.sort_unstable();
         for skipped in earlier {
             index += usize::from(skipped <= index);
@@ -144,7 +220,14 @@ impl ConfiguredDefinitions {
         EntryLocation(section, index)
     }
 
+    fn skipped_indexes(&self, section: &str) -> impl Iterator<Item = usize> {
+        self.skipped_locations()
+            .filter(move |location| location.0 == section)
+            .map(|location| location.1)
+    }
+
     fn skipped_locations(&self) -> impl Iterator<Item = EntryLocation> {
-        self.skipped.iter().filter_map(|error| error.entry)
+        let failed = self.skipped.iter().filter_map(|error| error.entry);
+        failed.chain(self.dependent_bindings.iter().copied())
     }
 }

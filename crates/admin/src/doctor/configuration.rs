@@ -14,6 +14,7 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
     let findings = [
         missing_cluster_finding(node),
         definitions_finding(&unapplied.skipped_definitions),
+        password_file_finding(node.users.table().unusable_hash_count()),
         unapplied.reload_error.as_deref().map(reload_finding),
     ];
     for finding in findings.into_iter().flatten() {
@@ -54,6 +55,23 @@ fn definitions_finding(skipped: &[String]) -> Option<Finding> {
     Some(Finding::new(
         Kind::NotApplied,
         "definitions",
+        text,
+        fix.to_owned(),
+    ))
+}
+
+fn password_file_finding(count: usize) -> Option<Finding> {
+    if count == 0 {
+        return None;
+    }
+    let text = format!(
+        "The password file has no usable hash for {}, who cannot log in with a password.",
+        format_count(count as u64, "user")
+    );
+    let fix = "The log names the lines. Set those passwords with `mosquitto_passwd`, and send SIGHUP to the server.";
+    Some(Finding::new(
+        Kind::NotApplied,
+        "mqtt_password_file",
         text,
         fix.to_owned(),
     ))

@@ -30,6 +30,40 @@ pub struct Sources {
     pub flags: Vec<Flag>,
 }
 
+/// What a reload must know about the settings file.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    /// The file has nothing but white space.
+    Empty,
+    Mosquitto,
+    /// The file has another format, or none is named.
+    Other,
+}
+
+impl Sources {
+    #[doc(hidden)]
+    pub fn file_kind(&self) -> FileKind {
+        let Some(path) = self.explicit_file() else {
+            return FileKind::Other;
+        };
+        let bytes = read(&path).unwrap_or_default();
+        let text = Text::decode(&bytes);
+        if text.as_str_lossy().trim().is_empty() {
+            FileKind::Empty
+        } else if Format::detect(&path, text.as_str_lossy()) == Format::Mosquitto {
+            FileKind::Mosquitto
+        } else {
+            FileKind::Other
+        }
+    }
+
+    fn explicit_file(&self) -> Option<PathBuf> {
+        let variable = Environment(&self.environment).get("MENZIL_CONFIG");
+        self.file.clone().or_else(|| variable.map(PathBuf::from))
+    }
+}
+
 /// A setting given on the command line.
 #[derive(Clone, Debug)]
 pub struct Flag {
@@ -122,10 +156,7 @@ impl Layers {
         sources: &Sources,
         environment: Environment<'_>,
     ) -> Result<Format, ConfigError> {
-        let explicit_path = sources
-            .file
-            .clone()
-            .or_else(|| environment.get("MENZIL_CONFIG").map(PathBuf::from));
+        let explicit_path = sources.explicit_file();
         let uses_rabbitmq_path = explicit_path.is_none();
         let Some(path) = explicit_path.or_else(|| rabbitmq::config_file(environment)) else {
             return Ok(Format::Toml);

@@ -270,11 +270,11 @@ declare_settings! {
     mqtt_refused_before_5: Unanswered = Unanswered::Close, Rule::OneOf(&["close", "silent"]);
     /// Maximum size of an MQTT packet. The range ends at 256 MiB because the Remaining Length has
     /// 28 bits.
-    mqtt_packet_bytes_max: Size = Size::mib(16), Rule::Bytes(256, 256 * MIB);
+    mqtt_packet_bytes_max: Size = Size::mib(16), Rule::Bytes(256, 256 * MIB), Reloadable;
     /// Maximum QoS 1 and 2 messages in flight from a client.
     mqtt_receive_max: u16 = 1000, Rule::Number(1, 65_535);
     /// Maximum QoS 1 and 2 messages in flight to a client, unless it sets fewer.
-    mqtt_in_flight_max: u16 = 1000, Rule::Number(1, 65_535);
+    mqtt_in_flight_max: u16 = 1000, Rule::Number(1, 65_535), Reloadable;
     /// Maximum logins per second on an MQTT listener; 0 is unlimited.
     mqtt_connects_per_second: u32 = 0, Rule::Number(0, 1_000_000);
     /// Maximum messages read per second from an MQTT connection; 0 is unlimited.
@@ -287,14 +287,14 @@ declare_settings! {
     mqtt_topic_alias_max: u16 = 10, Rule::Number(0, 65_535);
     /// Maximum keep alive of an MQTT 5.0 client, in seconds; 0 allows any value, including no keep
     /// alive.
-    mqtt_keep_alive_max: u16 = 0, Rule::Number(0, 65_535);
+    mqtt_keep_alive_max: u16 = 0, Rule::Number(0, 65_535), Reloadable;
     /// Accepted MQTT versions.
     mqtt_versions: Vec<String> = MQTT_VERSIONS.map(str::to_owned).to_vec(),
         Rule::SomeOf(&MQTT_VERSIONS);
     /// Highest QoS that is accepted and granted.
     mqtt_qos_max: u8 = 2, Rule::Number(0, 2);
     /// Whether clients may publish retained messages.
-    mqtt_retain: bool = true, Rule::Boolean;
+    mqtt_retain: bool = true, Rule::Boolean, Reloadable;
     /// Whether topic filters may have `+` and `#`.
     mqtt_wildcards: bool = true, Rule::Boolean;
     /// Whether subscriptions may be shared.
@@ -302,9 +302,9 @@ declare_settings! {
     /// Whether subscriptions may have identifiers.
     mqtt_subscription_ids: bool = true, Rule::Boolean;
     /// Whether a client that sends no client identifier is assigned one.
-    mqtt_assigns_client_ids: bool = true, Rule::Boolean;
+    mqtt_assigns_client_ids: bool = true, Rule::Boolean, Reloadable;
     /// The start of each assigned client identifier.
-    mqtt_assigned_id_prefix: String = "auto-".to_owned(), Rule::Text;
+    mqtt_assigned_id_prefix: String = "auto-".to_owned(), Rule::Text, Reloadable;
     /// If it is set, only client identifiers that begin with it are admitted.
     mqtt_client_id_prefix: String = String::new(), Rule::Text, Reloadable;
     /// Whether the user name in CONNECT replaces the client identifier, and is required.

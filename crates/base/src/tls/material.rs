@@ -24,6 +24,7 @@ use crate::config::{LoginField, Settings, TLS_VERSIONS, TlsOptions};
 use crate::log;
 
 /// The configurations of the running TLS listeners, by name.
+#[derive(Default)]
 pub struct ListenerConfigs(BTreeMap<String, Arc<SharedConfig>>);
 
 /// One configuration, shared by the listeners that have the same options.
@@ -57,31 +58,36 @@ struct Files {
 impl ListenerConfigs {
     /// Loads the files of every TLS listener. An error names the setting, its file and the problem.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
-        let mut configs = Self(BTreeMap::new());
+        let mut configs = Self::default();
         for name in settings.tls_listener_names() {
             configs.add(&name, settings.tls_options(&name)?)?;
         }
         Ok(configs)
     }
 
-    /// Loads new settings for the running listeners. A listener that was removed from the settings
-    /// stays open until a restart, so it keeps its old configuration.
-    pub(super) fn reload(&self, settings: &Settings) -> Result<Self, String> {
-        let mut configs = Self(BTreeMap::new());
-        let configured = settings.tls_listener_names();
+    /// Loads new settings for the listeners in `names`. Any other was moved or removed. It may stay
+    /// open until a restart, so it keeps its old configuration.
+    pub(super) fn reload(
+        &self,
+        settings: &Settings,
+        names: &BTreeMap<String, String>,
+    ) -> Result<Self, String> {
+        let mut configs = Self::default();
+        for (name, new_name) in names {
+            configs.add(name, settings.tls_options(new_name)?)?;
+        }
         for (name, old) in &self.0 {
-            if configured.contains(name) {
-                configs.add(name, settings.tls_options(name)?)?;
-            } else {
-                configs.0.insert(name.clone(), Arc::clone(old));
-            }
+            configs
+                .0
+                .entry(name.clone())
+                .or_insert_with(|| Arc::clone(old));
         }
         Ok(configs)
     }
 
     /// Reloads the listeners whose files have changed. Returns `None` if no file has changed.
     pub(super) fn reload_changed(&self) -> Result<Option<Self>, String> {
-        let mut configs = Self(BTreeMap::new());
+        let mut configs = Self::default();
         let mut has_changed = false;
         for (name, old) in &self.0 {
             if Files::read(&old.options)? == old.files {
@@ -261,7 +267,7 @@ impl Files {
     fn possible_issuers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let issuers = self.issuers.as_ref()?;
         match issuers.as_ref().or(self.authorities.as_ref()) {
-            Some(file) => file.certificates(),
+            Some(file) => file.issuers(),
             None => Ok(Vec::new()),
         }
     }

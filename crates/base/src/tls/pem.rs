@@ -11,7 +11,7 @@ use base64ct::{Base64Unpadded, Encoding as _};
 use menzil_tls::Authorities;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
-use x509_cert::der::Decode as _;
+use x509_cert::der::{Decode as _, Reader as _, SliceReader};
 use x509_cert::{Certificate, TbsCertificate};
 
 use crate::Secret;
@@ -58,17 +58,22 @@ impl PemFile {
     }
 
     /// Reads a file like [`Self::read`]. If the path is a directory, its certificate files are
-    /// concatenated and treated as one file.
+    /// concatenated and treated as one file. `FILE:DIRECTORY` names both.
     pub(super) fn read_file_or_directory(
         setting: &str,
         path: &Path,
     ) -> Result<Option<Self>, String> {
-        if !path.is_dir() {
+        let (file, directory) = match path.to_str().and_then(|text| text.split_once(':')) {
+            Some((file, directory)) if !path.exists() => (Some(file.into()), Path::new(directory)),
+            Some(_) | None => (None, path),
+        };
+        if !directory.is_dir() {
             return Self::read(setting, path);
         }
         let place = format!("{setting} {}", path.display());
-        let paths = certificate_files(path)
+        let mut paths = certificate_files(directory)
             .map_err(|error| format!("{place}: cannot read the directory: {error}"))?;
+        paths.extend::<Option<PathBuf>>(file);
 
         let mut text = String::new();
         for path in paths {
@@ -135,6 +140,22 @@ impl PemFile {
         Ok(sections
             .map(|section| section.der.reveal().to_vec().into())
             .collect())
+    }
+
+    /// Returns the certificates that may complete a chain, including those in OpenSSL's form
+    /// `TRUSTED CERTIFICATE`. That form appends trust settings, which are left out.
+    pub(super) fn issuers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let trusted = self.sections(|label| label == "TRUSTED CERTIFICATE")?;
+        if trusted.is_empty() {
+            return self.certificates();
+        }
+        let without_settings = |section: &Section| {
+            let mut reader = SliceReader::new(section.der.reveal()).ok()?;
+            Some(reader.tlv_bytes().ok()?.to_vec().into())
+        };
+        let mut issuers = self.certificates().unwrap_or_default();
+        issuers.extend(trusted.iter().filter_map(without_settings));
+        Ok(issuers)
     }
 
     pub(super) fn add_to_authorities(&self, authorities: &mut Authorities) -> Result<(), String> {

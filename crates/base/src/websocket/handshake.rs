@@ -208,7 +208,9 @@ fn check_path_and_origin(
         )
     };
     let path = request.path.and_then(|target| target.split('?').next());
-    if !options.path.is_empty() && path != Some(options.path.as_str()) {
+    let is_served =
+        |path: &str| path == options.path || path.strip_suffix('/') == Some(&options.path);
+    if !options.path.is_empty() && !path.is_some_and(is_served) {
         return Err(refuse("404 Not Found", wrong_path));
     }
     let is_allowed = |origin: &&[u8]| {

@@ -12,8 +12,14 @@ use crate::output::field;
 pub(super) enum Expression {
     /// The path of a health check.
     HealthCheck(&'static str),
+    NodeName,
+    /// Puppet asks for the directories of the plugins, of which Menzil has none.
+    Undefined,
     /// Puppet and Salt check a password in this way.
-    Login { user: String, password: String },
+    Login {
+        user: String,
+        password: String,
+    },
 }
 
 impl Expression {
@@ -22,7 +28,7 @@ impl Expression {
         known.ok_or_else(|| {
             Exit::Usage.with_message(
                 "eval is not supported: Menzil does not run on Erlang, and answers only \
-                 rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving(), \
+                 node(), rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving(), \
                  rabbit_nodes:reached_target_cluster_size() and the password checks of Puppet \
                  and Salt",
             )
@@ -33,7 +39,16 @@ impl Expression {
         let Value::Call(function, arguments) = &term.value else {
             return None;
         };
-        match (function.as_str(), arguments.as_slice()) {
+        // Most of these functions also take the local node.
+        let arguments = match arguments.as_slice() {
+            [node] if matches!(Self::of(node), Some(Self::NodeName)) => &[],
+            arguments => arguments,
+        };
+        match (function.as_str(), arguments) {
+            ("node", []) => Some(Self::NodeName),
+            ("application:get_env", [_, key]) if key.as_scalar() == Some("plugins_dir") => {
+                Some(Self::Undefined)
+            }
             ("rabbit_nodes:reached_target_cluster_size", []) => {
                 Some(Self::HealthCheck("reached-target-cluster-size"))
             }
@@ -66,6 +81,8 @@ impl Expression {
     pub(super) fn answer(self, context: &Context) -> Result<(), Error> {
         let value = match self {
             Self::HealthCheck(path) => json!(passes_health_check(context, path)?),
+            Self::NodeName => field(&context.client.get(&["overview"])?, "node").clone(),
+            Self::Undefined => json!("undefined"),
             Self::Login { user, password } => {
                 let body = json!({"username": user, "password": password});
                 let verdict = context.client.post(&["auth", "verify"], &body)?;

@@ -198,10 +198,7 @@ impl Verb {
             Self::StopApp(options) => stop_app(context, options)?,
             Self::Reset => reset(context, "maintenance/reset")?,
             Self::ForceReset => reset(context, "maintenance/reset?force=true")?,
-            Self::Reload => {
-                context.client.post(&["reload"], &json!({}))?;
-                output.print_info("The settings were reloaded");
-            }
+            Self::Reload => reload(context)?,
             Self::Stop(options) => stop(context, &options)?,
             Self::SuspendListeners { force } => refuse_connections(context, force)?,
             Self::DeactivateFreeDiskSpaceMonitoring => set_disk_monitoring(context, false)?,
@@ -369,6 +366,25 @@ fn check_not_revived(state: &Value) -> Result<(), Error> {
 }
 
 /// Drains the server, and marks it as stopped so that it accepts a later `reset`.
+fn reload(context: &Context) -> Result<(), Error> {
+    let response = context.client.post(&["reload"], &json!({}))?;
+    let waiting = field(&response, "after_restart").as_array();
+    let names: Vec<_> = waiting
+        .into_iter()
+        .flatten()
+        .filter_map(|name| name.as_str())
+        .collect();
+    let mut text = "The settings were reloaded".to_owned();
+    if !names.is_empty() {
+        text = format!(
+            "{text}, except those that need a restart: {}",
+            names.join(", ")
+        );
+    }
+    context.output.print_info(&text);
+    Ok(())
+}
+
 fn stop_app(context: &Context, options: Drain) -> Result<(), Error> {
     drain(context, options)?;
     let request = json!({"stop_app": true});

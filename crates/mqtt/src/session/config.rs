@@ -61,6 +61,8 @@ pub struct MqttConfig {
     pub assigned_id_prefix: String,
     /// Whether the user name replaces the client identifier.
     pub uses_user_as_client_id: bool,
+    /// The user of one connection's certificate, which then replaces the one in CONNECT.
+    pub certificate_user: Option<Bytes>,
     /// The Response Information sent to clients that request it (§3.2.2.3.15).
     pub response_information: Option<String>,
     /// The Server Reference sent to clients that are redirected (§3.2.2.3.16).
@@ -121,6 +123,7 @@ impl Default for MqttConfig {
             assigns_client_ids: true,
             assigned_id_prefix: "auto-".to_owned(),
             uses_user_as_client_id: false,
+            certificate_user: None,
             response_information: None,
             server_reference: None,
             reason_strings: true,

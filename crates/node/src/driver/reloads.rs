@@ -3,8 +3,17 @@
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-/// The names of the listeners that are open after a reload, or why it has failed.
-pub type ReloadOutcome = Result<Vec<String>, String>;
+/// The result of a reload, or why it has failed.
+pub type ReloadOutcome = Result<Reloaded, String>;
+
+/// The state after a reload.
+#[derive(Clone)]
+pub struct Reloaded {
+    /// The names of the listeners that are open.
+    pub listeners: Vec<String>,
+    /// The changed settings that apply only after a restart.
+    pub after_restart: Vec<String>,
+}
 
 /// The requests that wait for a reload. One reload answers all of them.
 #[derive(Default)]

@@ -310,7 +310,7 @@ impl Handler for Connection {
     }
 
     fn new_relay(&self) -> Option<Box<dyn Relay>> {
-        Some(Box::new(MqttRelay::new(Arc::clone(&self.service.config))))
+        Some(Box::new(MqttRelay::new(self.service.current_config())))
     }
 
     fn mqtt_client_id(&self) -> Bytes {
@@ -350,7 +350,7 @@ impl Connection {
             service.open_connections.fetch_add(1, Ordering::Relaxed);
         }
         let inbound = Inbound::new(
-            Arc::clone(&service.config),
+            service.config_for(&state.connection),
             state.connection.id,
             state.now_ms(),
         );

@@ -63,6 +63,8 @@ pub(crate) async fn authenticate(
     let state = handler.state();
     let node = Arc::clone(&state.node);
     let connection = Arc::clone(&state.connection);
+    // If a reload changes the scope meanwhile, the review of the connection closes it.
+    let scope = service.scope();
     let checked = pin!(check_credentials(
         &node,
         service,
@@ -74,7 +76,7 @@ pub(crate) async fn authenticate(
     ));
     let mut step = await_login(handler, login.is_renewal, checked).await?;
     if let Ok(LoginStep::Authenticated(identity, _)) = &mut step {
-        identity.listener_scope = service.scope.clone();
+        identity.listener_scope = scope;
         if let Err(refused) = check_scope(&node, service, &login.client_id, identity) {
             return Some(Err(refused));
         }
@@ -114,7 +116,7 @@ fn matches_login_settings(service: &Service, identity: &Identity, vhost: &Name) 
     if identity.is_certificate_only && !accepts_any_certificate_name(service) {
         return false;
     }
-    identity.listener_scope == service.scope
+    identity.listener_scope == service.scope()
 }
 
 fn accepts_any_certificate_name(service: &Service) -> bool {
@@ -129,7 +131,8 @@ fn check_scope(
     identity: &Identity,
 ) -> Result<(), LoginRefusal> {
     let user = identity.name.as_bytes();
-    let scope = service.scope.as_bytes();
+    let scope = service.scope();
+    let scope = scope.as_bytes();
     let table = node.users.table();
     let is_internal_user = identity.password_fingerprint.is_some();
     let is_admitted_by_certificate =
@@ -251,7 +254,8 @@ async fn check_password(
     };
 
     let table = node.users.table();
-    let scope = service.scope.as_bytes();
+    let scope = service.scope();
+    let scope = scope.as_bytes();
     let is_unknown_user = || {
         node.users.password_fingerprint(user).is_none() || table.is_other_listener_user(user, scope)
     };

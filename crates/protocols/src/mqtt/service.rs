@@ -30,6 +30,7 @@ pub(crate) struct Service {
     pub(crate) protocol: Protocol,
     /// The listener's name.
     pub(super) listener: String,
+    /// The configuration of the start.
     pub(crate) config: Arc<MqttConfig>,
     /// `None` unless the protocol is MQTT over WebSocket.
     pub(super) websocket: Option<Arc<websocket::Options>>,
@@ -39,9 +40,6 @@ pub(crate) struct Service {
     pub(crate) is_vhost_fixed: bool,
     /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
-    /// The listener's name if it has its own password files, rule files or mount point. Otherwise
-    /// it is empty, and the listener shares those of the server.
-    pub(crate) scope: Name,
     /// The user name under which anonymous clients are listed.
     pub(crate) anonymous_user: Name,
     /// Whether a client certificate identifies the user.
@@ -75,6 +73,11 @@ pub(crate) enum UnknownUserPolicy {
 
 /// The settings that a reload changes.
 pub(super) struct ReloadableSettings {
+    /// The listener's name if it has its own password files, rule files or mount point. Otherwise
+    /// it is empty, and the listener shares those of the server.
+    scope: Name,
+    /// The configuration of new MQTT connections.
+    config: Arc<MqttConfig>,
     /// Where anonymous clients may connect from.
     pub(super) anonymous: Anonymous,
     pub(super) unknown_user: UnknownUserPolicy,
@@ -105,8 +108,20 @@ impl service::Service for Service {
     }
 
     /// Stores the reloaded settings. Each connection applies them when it next wakes or reads.
-    fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
-        *self.reloadable_settings.lock() = Arc::new(ReloadableSettings::new(settings, rules));
+    fn reload(&self, listener: &Listener, rules: Option<Arc<TopicRules>>) {
+        let reloaded = session_config(listener, None);
+        let config = MqttConfig {
+            packet_bytes_max: reloaded.packet_bytes_max,
+            connect_bytes_max: self.config.connect_bytes_max.min(reloaded.packet_bytes_max),
+            in_flight_max: reloaded.in_flight_max,
+            keep_alive_max_s: reloaded.keep_alive_max_s,
+            retain_available: reloaded.retain_available,
+            assigns_client_ids: reloaded.assigns_client_ids,
+            assigned_id_prefix: reloaded.assigned_id_prefix,
+            ..MqttConfig::clone(&self.config)
+        };
+        let settings = ReloadableSettings::new(listener, Arc::new(config), rules);
+        *self.reloadable_settings.lock() = Arc::new(settings);
         self.reload_count.fetch_add(1, Ordering::Release);
     }
 }
@@ -130,6 +145,9 @@ impl Service {
         if node.cluster.is_none() && node.shards.get(vhost.as_bytes()).is_none() {
             return None;
         }
+        let exchange = exchange_override(&node.settings, listener);
+        let config = Arc::new(session_config(listener, exchange));
+        let reloadable = ReloadableSettings::new(listener, Arc::clone(&config), rules);
         Some(Self {
             // MQTT clients reach an HTTP listener over WebSocket.
             protocol: if listener.protocol == Protocol::Http {
@@ -138,12 +156,8 @@ impl Service {
                 listener.protocol
             },
             listener: listener.name.clone(),
-            config: Arc::new(session_config(
-                listener,
-                exchange_override(&node.settings, listener),
-            )),
+            config,
             websocket: websocket_options(listener).map(Arc::new),
-            scope: Name::truncated_from(listener.scope.as_bytes()),
             vhost,
             is_vhost_fixed,
             exchange: Name::truncated_from(settings.mqtt_exchange.as_bytes()),
@@ -155,7 +169,7 @@ impl Service {
             certificate_any_user: settings.mqtt_certificate_any_user,
             open_connections: AtomicUsize::new(0),
             connections_max: settings.connections_max,
-            reloadable_settings: Mutex::new(Arc::new(ReloadableSettings::new(settings, rules))),
+            reloadable_settings: Mutex::new(Arc::new(reloadable)),
             connect_rate: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
             reload_count: AtomicU32::new(0),
             denial_log_limiter: RateLimiter::default(),
@@ -178,6 +192,30 @@ impl Service {
         Arc::clone(&self.reloadable_settings.lock())
     }
 
+    /// The name of the listener's own users and rules, which is empty if it has none.
+    pub(super) fn scope(&self) -> Name {
+        self.reloadable_settings.lock().scope.clone()
+    }
+
+    /// The configuration of new MQTT connections.
+    pub(super) fn current_config(&self) -> Arc<MqttConfig> {
+        Arc::clone(&self.reloadable_settings.lock().config)
+    }
+
+    /// The configuration of a new connection, whose certificate may give its client identifier.
+    pub(super) fn config_for(&self, connection: &ConnectionHandle) -> Arc<MqttConfig> {
+        let mut config = self.current_config();
+        if config.uses_user_as_client_id
+            && self.certificate_login
+            && let Some(certificate) = connection.certificate()
+            && let Some(user) = certificate.user_names.first()
+        {
+            Arc::make_mut(&mut config).certificate_user =
+                Some(Bytes::copy_from_slice(user.as_bytes()));
+        }
+        config
+    }
+
     /// Applies the current topic rules and permissions to a client of this listener.
     pub(crate) fn authorize(
         &self,
@@ -190,7 +228,7 @@ impl Service {
         let shard = connection.shard();
         let context = AccessContext {
             rules: reloadable.rules.as_deref(),
-            listener_scope: self.scope.as_bytes(),
+            listener_scope: reloadable.scope.as_bytes(),
             exchange: self.exchange.clone(),
             vhost: shard.as_ref().map(|shard| &shard.name),
         };
@@ -262,8 +300,11 @@ impl UnknownUserPolicy {
 }
 
 impl ReloadableSettings {
-    fn new(settings: &Settings, rules: Option<Arc<TopicRules>>) -> Self {
+    fn new(listener: &Listener, config: Arc<MqttConfig>, rules: Option<Arc<TopicRules>>) -> Self {
+        let settings = &listener.settings;
         Self {
+            scope: Name::truncated_from(listener.scope.as_bytes()),
+            config,
             anonymous: settings.mqtt_anonymous,
             client_id_prefix: settings.mqtt_client_id_prefix.clone(),
             unknown_user: UnknownUserPolicy::from_settings(settings),
@@ -337,6 +378,7 @@ fn session_config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
         assigns_client_ids: settings.mqtt_assigns_client_ids,
         assigned_id_prefix: settings.mqtt_assigned_id_prefix.clone(),
         uses_user_as_client_id: settings.mqtt_user_as_client_id,
+        certificate_user: None,
         response_information: non_empty(&settings.mqtt_response_information),
         server_reference: non_empty(&settings.mqtt_server_reference),
         optional_codes: settings.mqtt_optional_codes,

@@ -78,6 +78,82 @@ def test_a_reload_does_not_admit_anonymous_clients_without_their_new_user(node):
     assert not is_admitted(server.mqtt_port)
 
 
+@pytest.mark.parametrize("rest", ["", "persistence false"])
+def test_a_file_without_listeners_does_not_open_a_protected_one(node, ports, tmp_path, rest):
+    users = password_file(tmp_path / "users", ada="pw")
+    server = node(f"listener {ports[0]} {HOST}\npassword_file {users}")
+    server.reload(rest)
+    assert not is_admitted(server.mqtt_port) and not is_admitted(server.mqtt_port, "ada", "wrong")
+
+
+def test_a_reload_gives_one_listener_its_own_files_and_takes_them_away(node, ports, tmp_path):
+    first, second = ports
+    opened = settings(listener(first, True), listener(second, True))
+    server = node(opened)
+    anonymous, other = connect(first), connect(second)
+    users = password_file(tmp_path / "users", ada="pw")
+    (tmp_path / "acl").write_text("user ada\ntopic read public\n")
+    files = f"password_file {users}\nacl_file {tmp_path}/acl\n"
+    assert "restart" not in server.reload(settings(listener(first, False) + files, listener(second, True)))
+    assert anonymous.closed() == NOT_AUTHORIZED
+    assert [is_admitted(first), is_admitted(first, "ada"), is_admitted(second)] == [False, True, True]
+    ada = connect(first, "ada", "ada")
+    assert ada.subscribe(("public", 1), ("secret", 1)) == [1, NOT_AUTHORIZED]
+    other.publish("public", b"news", 1)
+    assert ada.payloads(1) == [b"news"]
+    server.reload(opened)
+    assert is_admitted(first)
+
+
+def test_a_session_keeps_its_messages_and_its_rules_when_the_listeners_get_different_files(node, ports, tmp_path):
+    first, second = ports
+    users = password_file(tmp_path / "users", ada="pw", eve="pw")
+    (tmp_path / "narrow").write_text("user ada\ntopic read t/public\n")
+    (tmp_path / "wide").write_text("user eve\ntopic write #\n")
+
+    def conf(acl):
+        def section(port, name):
+            return f"{listener(port, False)}password_file {users}\nacl_file {tmp_path / name}\n"
+        sections = section(1883, "narrow"), section(first, "narrow"), section(second, acl)
+        return "per_listener_settings true\n" + "".join(sections)
+
+    server = node(conf("narrow"))
+    offline, online = resume(first, "offline", "ada"), resume(first, "online", "ada")
+    for device in offline, online:
+        device.subscribe(("t/#", 1))
+    offline.disconnect()
+    server.reload(conf("wide"))
+    online.closed()
+    writer = connect(second, "eve", "eve")
+    for topic in "t/secret", "t/public":
+        writer.publish(topic, topic.encode(), 1)
+    for client_id in "offline", "online":
+        assert resume(first, client_id, "ada", present=True).payloads(1) == [b"t/public"]
+
+
+def test_new_connections_get_the_reloaded_limits(node, ports):
+    server = node(listener(ports[0], True))
+    assert "restart" not in server.reload(listener(ports[0], True) + "allow_zero_length_clientid false\n")
+    assert [is_admitted(server.mqtt_port, client_id=name) for name in ("", "named")] == [False, True]
+
+
+def test_guest_stays_local_while_a_listener_waits_for_its_new_address(node, ports):
+    def is_admitted_from_afar():
+        sock = socket.create_connection((HOST, ports[0]))
+        sock.sendall(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 1883\r\n")
+        return server.knock(sock=sock, user="guest", password="guest").reason == 0
+
+    def conf(port, users):
+        return (f'loopback_users = {users}\nproxy_listeners = ["mqtt_listeners.edge"]\nproxy_trusted = ["{HOST}"]\n'
+                f'[mqtt_listeners.edge]\naddress = "{HOST}:{port}"')
+
+    server = node(conf(ports[0], ["guest"]))
+    assert "needs a restart" in server.reload(conf(ports[1], []))
+    assert not is_admitted_from_afar()
+    server.reload(conf(ports[0], []))
+    assert is_admitted_from_afar()
+
+
 def test_a_session_continues_when_its_name_gets_a_password(node, ports, tmp_path):
     server = node(listener(ports[0], True))
     port = server.mqtt_port
@@ -126,3 +202,71 @@ def test_the_chain_is_completed_from_the_ca_file(node, ports, tmp_path, template
     (tmp_path / "ca.pem").write_text(authorities)
     server.reload()
     assert handshake() == "TLSv1.3"
+
+
+def tls_listener(port, folder, lines):
+    return f"listener {port} {HOST}\ncertfile {folder}/cert.pem\nkeyfile {folder}/cert.key\n{lines}\n"
+
+
+def secured(port, folder, client=None):
+    context = ssl.create_default_context(cafile=folder / "root.pem")
+    if client:
+        context.load_cert_chain(folder / f"{client}.pem", folder / f"{client}.key")
+    return context.wrap_socket(socket.create_connection((HOST, port)), server_hostname="localhost")
+
+
+@pytest.mark.parametrize("lines", ["cafile {at}/root.pem\ncapath {at}/issuers", "cafile {at}/trusted.pem"])
+def test_the_issuer_may_be_in_the_ca_directory_or_in_the_trusted_form(node, ports, tmp_path, lines):
+    issue(tmp_path, "root")
+    (tmp_path / "issuers").mkdir()
+    (tmp_path / "issuers" / "lower.pem").write_text(issue(tmp_path, "lower", "root"))
+    subprocess.run(["openssl", "x509", "-in", "lower.pem", "-addtrust", "serverAuth", "-out", "trusted.pem"],
+                   cwd=tmp_path, check=True)
+    issue(tmp_path, "cert", "lower", "basicConstraints=CA:FALSE", "subjectAltName=DNS:localhost")
+    node(tls_listener(ports[0], tmp_path, lines.format(at=tmp_path)))
+    with secured(ports[0], tmp_path) as sock:
+        assert sock.version() == "TLSv1.3"
+
+
+@pytest.fixture
+def certificates(tmp_path):
+    issue(tmp_path, "root")
+    for name in "cert", "fridge":
+        issue(tmp_path, name, "root", "basicConstraints=CA:FALSE", "subjectAltName=DNS:localhost")
+    return f"cafile {tmp_path}/root.pem\nrequire_certificate true\n"
+
+
+def test_a_listener_that_waits_for_its_new_address_still_requires_certificates(node, ports, tmp_path, certificates):
+    server = node("allow_anonymous true\n" + tls_listener(ports[0], tmp_path, certificates))
+    server.reload("allow_anonymous true\n" + tls_listener(ports[1], tmp_path, ""))
+    assert server.knock(sock=secured(ports[0], tmp_path, "fridge")).reason == 0
+    with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"), secured(ports[0], tmp_path) as sock:
+        sock.recv(1)
+
+
+def test_a_listener_stays_open_when_its_options_begin_to_differ(node, ports, tmp_path, certificates):
+    server = node(settings(tls_listener(ports[0], tmp_path, certificates + "allow_anonymous false")))
+    assert "restart" not in server.reload(settings(tls_listener(ports[0], tmp_path, "allow_anonymous true")))
+    assert server.knock(sock=secured(ports[0], tmp_path)).reason == 0
+
+
+def test_the_name_in_a_certificate_can_be_the_client_identifier(node, ports, tmp_path, certificates):
+    lines = certificates + "use_identity_as_username true\nuse_username_as_clientid true"
+    server = node(tls_listener(ports[0], tmp_path, lines))
+
+    def is_present(client_id, user):
+        sock = secured(ports[0], tmp_path, "fridge")
+        return server.knock(client_id, level=4, sock=sock, clean=False, user=user)[0]
+
+    assert [is_present("one", None), is_present("two", "other")] == [False, True]
+
+
+def test_an_unusable_line_of_the_password_file_costs_only_its_user(node, ports, tmp_path):
+    users = password_file(tmp_path / "users", ada="pw", eve="pw")
+    server = node(f"{listener(ports[0], False)}password_file {users}")
+    users.write_text(password_file(users, ada="pw").read_text() + "bob:hunter2\nguest:\n")
+    assert "hunter2" not in server.reload() and "mosquitto_passwd -U" in server.logged()
+    for _ in range(2):
+        logins = [("ada", "pw"), ("eve", "pw"), ("bob", "hunter2"), ("guest", "guest")]
+        assert [is_admitted(server.mqtt_port, *login) for login in logins] == [True, False, False, False]
+        server.crash()

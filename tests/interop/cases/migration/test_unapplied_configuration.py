@@ -52,12 +52,35 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
     {"permissions": [{"user": "guest", "vhost": "/", **EVERYTHING, "read": "("}]},
     {"users": [{"name": "ada", "password": "example"}],
      "topic_permissions": [{"user": "ada", "vhost": "/", "exchange": "amq.topic", "write": "(", "read": ""}]},
-], ids=["password", "permission", "topic permission"])
+    {"parameters": [{"vhost": "/", "component": "vhost-limits", "name": "limits",
+                     "value": {"max-connections": 0, "max-foo": 1}}]},
+], ids=["password", "permission", "topic permission", "limit"])
 def test_an_unusable_restriction_stops_the_start(tmp_path, content):
     (tmp_path / "file.json").write_text(json.dumps(content))
     error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json",
                    code=1)
     assert f"{list(content)[-1]}[0]" in error and not (tmp_path / "data").exists()
+
+
+def test_the_bindings_of_an_unusable_exchange_count_as_one_entry(node, tmp_path):
+    def binding(source, key):
+        return {"vhost": "/", "source": source, "destination": "q", "destination_type": "queue", "routing_key": key}
+
+    bindings = [binding(source, str(key)) for key in range(250) for source in ("jms", "amq.topic")]
+    content = {"exchanges": [{"vhost": "/", "name": "jms", "type": "x-jms-topic"}], "queues": [queue("q")],
+               "bindings": bindings}
+    (tmp_path / "file.json").write_text(json.dumps(content))
+    server = node(definitions=tmp_path / "file.json")
+    assert "its 249 other bindings" in unapplied(server)["definitions"]["text"]
+    assert len(server.api().get("bindings/%2F/e/amq.topic/q/q")) == 250
+
+
+@pytest.mark.parametrize("line", ["bob:hunter2", "bob:$7$4000000000$dHdlbHZlIGJ5dGVz$" + "A" * 86 + "=="])
+def test_an_unusable_password_hash_is_reported(node, tmp_path, line):
+    (tmp_path / "users").write_text(f"\n{line}\n")
+    server = node(mqtt_password_file=tmp_path / "users")
+    assert "for 1 user," in unapplied(server)["mqtt_password_file"]["text"]
+    assert "within the cost limits" in server.logged() and "line=2" in server.logged()
 
 
 def test_mirroring_keys_leave_the_rest_of_their_policy_in_force(node):
@@ -98,3 +121,10 @@ def test_eval_checks_a_password(node, expression):
     ctl("add_user", "refused", 'a"b)')
     assert ctl("eval", expression % r'a\"b)').strip() == "{ok,user}"
     assert ctl("eval", expression % "other").strip() == '{refused,"invalid credentials",[]}'
+
+
+def test_eval_answers_questions_about_the_node(node):
+    server = node()
+    expressions = "node().", "rabbit:is_booted(node()).", "application:get_env(rabbit, plugins_dir)."
+    answers = [Ctl(server)("eval", expression).strip() for expression in expressions]
+    assert answers == [server.api().get("overview")["node"], "true", "undefined"]

@@ -14,7 +14,8 @@ use crate::http::prelude::*;
 
 /// Reloads the settings, as SIGHUP does.
 ///
-/// Available only on the socket in the data directory. The response names the open `listeners`.
+/// Available only on the socket in the data directory. The response names the open `listeners`,
+/// and the changed settings that apply only `after_restart`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/reload", tag = "service"))]
 pub(crate) async fn reload(
     State(node): State<Arc<Node>>,
@@ -30,7 +31,10 @@ pub(crate) async fn reload(
         _ = stopping.wait_for(|stopping| *stopping) => Err("the server is stopping".to_owned()),
     };
     match outcome {
-        Ok(listeners) => ok(&json!({ "listeners": listeners })),
+        Ok(reloaded) => ok(&json!({
+         "listeners": reloaded.listeners,
+         "after_restart": reloaded.after_restart,
+        })),
         Err(reason) => Err(ApiError::new(
             StatusCode::CONFLICT,
             "not_reloaded",

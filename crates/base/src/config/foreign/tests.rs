@@ -289,6 +289,20 @@ fn keys_without_effect_are_reported_once() {
 }
 
 #[test]
+fn an_unusable_listener_costs_only_itself() {
+    let text = "allow_anonymous true\ntls_version tlsv1.2\nprotocol mqtt\nlistener 1\n\
+                listener 2\ncertfile c\nkeyfile k\nuse_identity_as_username true\nlistener 0 m.sock";
+    let (settings, notices) = load(&[("f", text)], "").unwrap();
+    let listeners = settings.listeners().unwrap();
+    let addresses = listeners
+        .iter()
+        .map(|listener| listener.address.to_string());
+    let open: Vec<_> = addresses.filter(|address| address != "off").collect();
+    assert_eq!(open, ["*:1"]);
+    assert_eq!(notices.len(), 4, "{notices:?}");
+}
+
+#[test]
 fn restrictions_that_cannot_be_enforced_stop_the_start() {
     for line in [
         "trust_store.url = https://a.example",
@@ -312,10 +326,6 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
     assert_refused(
         "listener 1\nmount_point $SYS/",
         "settings:2: mount_point: write the start of a topic",
-    );
-    assert_refused(
-        "listener 1\nuse_identity_as_username true\nallow_anonymous true",
-        "settings:2: use_identity_as_username: no client could log in",
     );
     assert_refused(
         "listener 1\nremote_password=secret",

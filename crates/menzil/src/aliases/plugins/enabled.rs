@@ -4,6 +4,7 @@
 //! of plugins such as `rabbitmq_mqtt` are opened.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use menzil_ctl::Exit;
@@ -118,15 +119,26 @@ impl EnabledPlugins {
         let needs_write = is_changed || *names != self.names;
         if needs_write && self.has_directory() {
             let atoms: Vec<_> = names.iter().map(String::as_str).collect();
+            let is_new = !self.path.exists();
             std::fs::write(&self.path, format!("[{}].\n", atoms.join(","))).map_err(|error| {
                 failure(Exit::SOFTWARE, format!("cannot write {path}: {error}"))
             })?;
+            if is_new {
+                self.give_to_owner_of_directory();
+            }
         } else if is_changed {
             warn(&format!(
                 "the change is not recorded: create the directory of {path}, or set {PATH_VARIABLE}"
             ));
         }
         Self::read(Some(&self.path))
+    }
+
+    /// Lets the server's user read and change a file that root has created. Other users cannot do this.
+    fn give_to_owner_of_directory(&self) {
+        if let Some(Ok(directory)) = self.path.parent().map(std::fs::metadata) {
+            let _ = lchown(&self.path, Some(directory.uid()), Some(directory.gid()));
+        }
     }
 
     fn has_directory(&self) -> bool {

@@ -99,7 +99,12 @@ impl Inbound {
         self.client_id = client_id;
         if self.config.uses_user_as_client_id {
             let is_text = |user: &&[u8]| !user.is_empty() && str::from_utf8(user).is_ok();
-            let Some(user) = connect.user_name.filter(is_text) else {
+            let user = self
+                .config
+                .certificate_user
+                .as_deref()
+                .or(connect.user_name);
+            let Some(user) = user.filter(is_text) else {
                 self.refuse(
                     ReasonCode::NotAuthorized,
                     "CONNECT: a user name is needed",

@@ -10,8 +10,8 @@ use menzil_model::Name;
 
 pub(super) const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
 
-const INVALID_LINE: &str = "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost \
-                            limits; `mosquitto_passwd -U FILE` hashes plain passwords";
+const INVALID_LINE: &str = "the user cannot log in: write USER:HASH with a $6$, $7$ or $argon2id$ \
+                            hash within the cost limits; `mosquitto_passwd -U FILE` hashes plain passwords";
 
 /// What the files of one listener say about a user.
 #[derive(Default)]
@@ -20,6 +20,8 @@ pub(super) struct FileLogin {
     /// The only client identifier that the user may have.
     pub(super) client_id: Option<String>,
     pub(super) is_disabled: bool,
+    /// Whether the user's line in the password file is invalid.
+    has_unusable_hash: bool,
 }
 
 /// A user name that the files of some listeners define.
@@ -40,6 +42,10 @@ impl FileUser {
         self.fingerprint_input
             .extend(login.client_id.iter().flat_map(|id| id.bytes()));
         self.logins.push((file_set, login));
+    }
+
+    pub(super) fn has_unusable_hash(&self) -> bool {
+        self.logins.iter().any(|(_, login)| login.has_unusable_hash)
     }
 
     pub(super) fn login(&self, file_set: usize) -> Option<&FileLogin> {
@@ -81,6 +87,7 @@ pub(super) fn read(
             password: client.password.or_else(|| login.password.take()),
             client_id: client.client_id,
             is_disabled: client.is_disabled,
+            has_unusable_hash: login.has_unusable_hash,
         };
     }
     Ok(logins)
@@ -108,19 +115,26 @@ fn add_line(
         );
         return Ok(());
     };
-    if let Some(character) = find_invisible_character(hash) {
-        return Err(format!(
-            "the hash has the invisible character {character}: delete it"
-        ));
+    if name.is_empty() || name.len() > Name::BYTES_MAX {
+        location.warn(
+            "the line is ignored: write a user name of 1 to 255 bytes",
+            &[],
+        );
+        return Ok(());
     }
-
-    let hash = match MosquittoHash::parse(hash) {
-        Some(hash) if !name.is_empty() => hash,
-        _ => return Err(INVALID_LINE.to_owned()),
+    // The user is defined even without a usable hash, so that nobody else can take the name.
+    let password = if let Some(character) = find_invisible_character(hash) {
+        let message =
+            "the user cannot log in, because the hash has an invisible character: delete it";
+        location.warn(message, &[("character", &character)]);
+        None
+    } else {
+        let password = MosquittoHash::parse(hash);
+        if password.is_none() {
+            location.warn(INVALID_LINE, &[]);
+        }
+        password
     };
-    if name.len() > Name::BYTES_MAX {
-        return Err(NAME_TOO_LONG.to_owned());
-    }
     if let Some(character) = find_invisible_character(name) {
         let message = "the user name has an invisible character, which clients must send too";
         location.warn(message, &[("character", &character)]);
@@ -130,7 +144,8 @@ fn add_line(
         return Err(already_defined(name));
     }
     let login = FileLogin {
-        password: Some(hash),
+        has_unusable_hash: password.is_none(),
+        password,
         ..FileLogin::default()
     };
     if logins.insert(name.into(), login).is_some() {

@@ -111,6 +111,14 @@ impl UserTable {
         matches!(self.entries.get(user), Some(Entry::File(_)))
     }
 
+    /// The number of users whose line in a password file is invalid.
+    #[doc(hidden)]
+    pub fn unusable_hash_count(&self) -> usize {
+        let is_unusable =
+            |entry: &&Entry| matches!(entry, Entry::File(user) if user.has_unusable_hash());
+        self.entries.values().filter(is_unusable).count()
+    }
+
     /// Whether only the files of other listeners define this user.
     pub fn is_other_listener_user(&self, user: &[u8], scope: &[u8]) -> bool {
         self.is_file_user(user) && self.login(user, scope).is_none()

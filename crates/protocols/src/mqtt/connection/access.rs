@@ -173,7 +173,8 @@ impl Connection {
     fn owned_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
         let is_owned = anonymous::owns_session(&self.state.node, &self.access.identity, &client)
-            && (client.listener == self.service.scope || self.may_change_listener(shard, &client));
+            && (client.listener == self.service.scope()
+                || self.may_change_listener(shard, &client));
         is_owned.then_some(client)
     }
 
@@ -260,7 +261,7 @@ impl Connection {
         // session, or if the session is offline and belongs to this listener's scope.
         let is_managed_here = |client: &SessionClient| match client.connection {
             Some(id) => id == connection.id,
-            None => client.listener == self.service.scope,
+            None => client.listener == self.service.scope(),
         };
         let owner = self.stored_owner(&self.access.identity);
         if let Some(client) = client
@@ -269,7 +270,7 @@ impl Connection {
             let id = client.session;
             let flush_list = &mut self.state.flush_list;
             let is_online = client.connection.is_some();
-            let changes_listener = !is_online && client.listener != self.service.scope;
+            let changes_listener = !is_online && client.listener != self.service.scope();
             // If this is set, denials take effect, but no suspended subscription is resumed.
             let only_suspends = is_resuming && is_online && node.topic_rules.lock().is_some();
             if is_resuming {

@@ -262,6 +262,7 @@ impl Connection {
         let reloadable = self.service.reloadable_settings();
         let identity = Arc::clone(&self.access.identity);
         let close_reason = self.revoke_if_invalid(&identity);
+        let has_other_files = is_outdated && identity.listener_scope != self.service.scope();
         if close_reason.is_none() && reloadable.redirect.is_some() {
             connection.close("mqtt_redirect is set");
         }
@@ -277,6 +278,8 @@ impl Connection {
         if let Some(reason) = close_reason {
             // This disconnects the client whose login was revoked.
             self.redirect(reason, &reloadable);
+        } else if has_other_files {
+            self.close_for_reconnect("the listener's users or rules are now in other files");
         }
     }
 

@@ -36,7 +36,7 @@ impl Connection {
         let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = &client.origin;
         let suspended = SuspendedState::decode(state).ok_or(UNREADABLE_STATE)?;
         let parameters = Parameters::decode(&client.parameters).ok_or(UNREADABLE_STATE)?;
-        let config = parameters.resumed_config(&service.config)?;
+        let config = parameters.resumed_config(&service.current_config())?;
 
         let node = &client.node;
         let address = client.address;
@@ -147,7 +147,7 @@ impl Connection {
         drop(outbound);
         self.report_incomplete_bytes();
         let relay = exported.session.clone().map(|in_flight| {
-            let config = Arc::clone(&self.service.config);
+            let config = self.service.current_config();
             let relay = MqttRelay::after_move(config, &parameters, &state, in_flight);
             Box::new(relay) as Box<dyn Relay>
         });
@@ -161,7 +161,9 @@ impl Connection {
     /// Attaches the connection to its session in the shard after a crash of the previous leader.
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE_STATE)?;
-        in_flight.receive_max = in_flight.receive_max.min(self.service.config.in_flight_max);
+        in_flight.receive_max = in_flight
+            .receive_max
+            .min(self.service.current_config().in_flight_max);
         let limits = self.inbound.expand().receive_limits();
         let resumed = ResumedSessionClient {
             user: self.inbound.expand().user().clone(),

@@ -86,9 +86,9 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["allow_duplicate_messages"], "a client gets one copy for overlapping subscriptions"),
     (&["memory_limit"], "set MENZIL_MEMORY_HIGH_WATERMARK instead"),
     (&["set_tcp_nodelay"], "it is always set"),
-    (&["cafile"], "the listener has no certfile"),
+    (&["cafile", "capath", "use_identity_as_username", "use_subject_as_username"],
+     "the listener has no certfile, or requires no client certificate"),
     (&["crlfile"], "require_certificate is not true"),
-    (&["capath"], "it is used only with certfile and without cafile"),
     (&["ciphers_tls1.3"], "it applies only together with a list of names in ciphers"),
     (&["http_dir"], "Menzil does not serve files"),
 ];

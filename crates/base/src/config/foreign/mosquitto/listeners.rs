@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::path::Path;
 
 use toml::{Table, Value};
 
@@ -69,9 +70,9 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
         sections.insert(0, default);
     } else {
         for entry in default.into_values() {
-            // These keys apply to no listener. Most are errors, because the author may rely on them
+            // These keys apply to no listener. Some are errors, because the author may rely on them
             // to protect the listener that follows.
-            if !entry.key.starts_with("allow_") && entry.key != "max_connections" {
+            if may_protect_a_listener(&entry) {
                 return Err(entry.error("move this key below the `listener` that it applies to"));
             }
             out.report_ignored(&entry, "no `listener` precedes it");
@@ -92,6 +93,18 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
         }
     }
     Ok(listeners)
+}
+
+fn may_protect_a_listener(entry: &Entry) -> bool {
+    #[rustfmt::skip]
+    const HARMLESS: [&str; 15] = [
+        "allow_anonymous", "allow_zero_length_clientid", "auto_id_prefix", "ciphers", "ciphers_tls1.3",
+        "dhparamfile", "http_dir", "max_connections", "max_qos", "max_topic_alias",
+        "max_topic_alias_broker", "maximum_qos", "socket_domain", "tls_keyform", "tls_version",
+    ];
+    let is_default = entry.is_false() || (entry.key == "protocol" && entry.first_word() == "mqtt");
+    !HARMLESS.contains(&entry.key.as_str())
+        && (!is_default || entry.key == "listener_allow_anonymous")
 }
 
 pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
@@ -202,10 +215,17 @@ impl Listener {
         };
         // `listener 0 PATH` is mosquitto's syntax for a Unix socket.
         if let Some(entry) = entries.get("listener")
-            && entry.value.contains('/')
-            && entry.first_word() == "0"
+            && is_unix_socket(entry)
         {
             out.report_ignored(entry, "Menzil does not serve MQTT on Unix sockets");
+            *entries = Entries::default();
+            return Ok(None);
+        }
+
+        if let Some(entry) = impossible_certificate_login(entries) {
+            let what =
+                "admits no client without require_certificate true, so the listener is not opened";
+            out.add_notice(entry, what.to_owned());
             *entries = Entries::default();
             return Ok(None);
         }
@@ -307,6 +327,16 @@ impl Listener {
             out.require_proxy_header(&name);
         }
     }
+}
+
+/// The port 0 with an address picks a free port.
+fn is_unix_socket(listener: &Entry) -> bool {
+    let mut words = listener.value.split_whitespace();
+    let is_path = |word: &str| {
+        let is_host = word.starts_with('#') || !resolve(word, 0, |_| true).is_empty();
+        word.contains('/') || !is_host
+    };
+    words.next() == Some("0") && words.next().is_some_and(is_path)
 }
 
 /// Returns a name in `mqtt_listeners` for the listener at `address`.
@@ -473,7 +503,6 @@ fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> St
     addresses.join(",")
 }
 
-/// Call it after the options for certificate logins are in `options`.
 fn take_client_id_options(entries: &mut Entries, options: &mut Table) -> Result<(), ConfigError> {
     let assigns_client_ids = entries.take_boolean("allow_zero_length_clientid")?;
     options.insert(
@@ -485,16 +514,7 @@ fn take_client_id_options(entries: &mut Entries, options: &mut Table) -> Result<
     let prefix = prefix.as_ref().map_or("auto-", Entry::first_word);
     options.insert("assigned_id_prefix".into(), prefix.into());
 
-    let mut uses_user = false;
-    if let Some(entry) = entries.take("use_username_as_clientid") {
-        uses_user = entry.parse_boolean()?;
-        if uses_user && options.get("certificate_login") == Some(&true.into()) {
-            return Err(entry.unsupported_restriction_error(
-                "it takes no client identifier from a certificate; remove the key, and set \
-                 MENZIL_TLS_CLIENT_ID_FROM to require a matching one",
-            ));
-        }
-    }
+    let uses_user = entries.take_boolean("use_username_as_clientid")? == Some(true);
     options.insert("user_as_client_id".into(), uses_user.into());
     Ok(())
 }
@@ -535,6 +555,33 @@ fn take_limits(
     Ok(())
 }
 
+/// Takes `cafile` and `capath`, and joins them with a colon. Like OpenSSL, this leaves out a missing
+/// directory.
+fn take_authorities(entries: &mut Entries) -> Option<String> {
+    let [file, directory] =
+        ["cafile", "capath"].map(|key| entries.take(key).map(|entry| entry.path()));
+    match (file, directory) {
+        (Some(file), Some(directory)) if Path::new(&directory).is_dir() => {
+            Some(format!("{file}:{directory}"))
+        }
+        (file, directory) => file.or(directory),
+    }
+}
+
+/// Returns the key by which a TLS listener takes user names from certificates that it does not
+/// request. Mosquitto refuses all clients of such a listener.
+fn impossible_certificate_login(entries: &Entries) -> Option<&Entry> {
+    let if_true = |key| {
+        entries
+            .get(key)
+            .filter(|entry| entry.parse_boolean() == Ok(true))
+    };
+    if entries.get("certfile").is_none() || if_true("require_certificate").is_some() {
+        return None;
+    }
+    if_true("use_identity_as_username").or_else(|| if_true("use_subject_as_username"))
+}
+
 /// Takes the options for client certificates, as keys of `[tls_listeners.NAME]`. The options for
 /// certificate logins go into `options`.
 fn take_client_verification(
@@ -547,11 +594,10 @@ fn take_client_verification(
     if let Some(required) = &required
         && required.parse_boolean()?
     {
-        let ca = entries.take("cafile").or_else(|| entries.take("capath"));
-        let (Some(ca), Some(_)) = (ca, entries.get("certfile")) else {
+        let (Some(ca), Some(_)) = (take_authorities(entries), entries.get("certfile")) else {
             return Err(required.error("set cafile, certfile and keyfile too"));
         };
-        tls.insert("client_ca".into(), ca.path().into());
+        tls.insert("client_ca".into(), ca.into());
         if let Some(crl) = entries.take("crlfile") {
             tls.insert("client_crl".into(), crl.path().into());
         }
@@ -566,14 +612,6 @@ fn take_client_verification(
         }
     }
 
-    // These keys are still present only if certificates are not required.
-    for key in ["use_subject_as_username", "use_identity_as_username"] {
-        if let Some(entry) = entries.take(key)
-            && entry.parse_boolean()?
-        {
-            return Err(entry.error("no client could log in: set require_certificate true too"));
-        }
-    }
     options.insert("certificate_login".into(), has_certificate_login.into());
     options.insert("certificate_any_user".into(), has_certificate_login.into());
     Ok(tls)
@@ -596,9 +634,9 @@ fn take_tls(
     tls.insert("certificate".into(), certificate.path().into());
     tls.insert("key".into(), key.path().into());
     if !tls.contains_key("client_ca")
-        && let Some(ca) = entries.take("cafile").or_else(|| entries.take("capath"))
+        && let Some(ca) = take_authorities(entries)
     {
-        tls.insert("issuers".into(), ca.path().into());
+        tls.insert("issuers".into(), ca.into());
     }
 
     if let Some(entry) = entries.take("tls_version") {

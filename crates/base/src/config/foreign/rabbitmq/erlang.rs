@@ -4,7 +4,8 @@
 //! An option that cannot be applied is reported, unless it is a *restriction*, which limits access.
 //! That stops startup, because ignoring it could admit clients that RabbitMQ refuses.
 //!
-//! Invariant: a file without one of the [`RESTRICTIONS`] never stops startup, as in release 0.3.0.
+//! Invariant: a file without one of the [`RESTRICTIONS`] or [`PROTECTIONS`] never stops startup, as in
+//! release 0.3.0.
 
 mod keys;
 
@@ -31,13 +32,17 @@ const RELATED_RESTRICTIONS: [&str; 8] = [
     "ssl_cert",
 ];
 
-/// The keys that name a file which must exist when the server starts.
-const FILE_KEYS: [&str; 4] = [
+/// The options that replace the user `guest` or its permissions. They are restrictions in any file, and
+/// so is each option with an `ip` address.
+const PROTECTIONS: [&str; 4] = [
+    "default_pass",
+    "default_permissions",
     "load_definitions",
-    "management.load_definitions",
-    "definitions.local.path",
-    "motd_file",
+    "definitions",
 ];
+
+/// The keys that name a file which must exist when the server starts.
+const FILE_KEYS: [&str; 2] = ["management.load_definitions", "motd_file"];
 
 const NO_KEY: &str = "rabbitmq.conf has no key for this value; use Menzil's settings for it";
 
@@ -66,7 +71,7 @@ pub(super) fn read_files(
 ) -> Result<(), ConfigError> {
     if is_classic(text) {
         parse_applications(config, text)?;
-        read_file(config, text, entries, out)?;
+        read_file(config, text, environment, entries, out)?;
     }
     let classic = (!config.exists()).then(|| config.with_extension("config"));
     let advanced = environment
@@ -74,7 +79,13 @@ pub(super) fn read_files(
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
     for path in classic.into_iter().chain([advanced]) {
         if path != config && path.exists() {
-            read_file(&path, &Text::decode(&read(&path)?), entries, out)?;
+            read_file(
+                &path,
+                &Text::decode(&read(&path)?),
+                environment,
+                entries,
+                out,
+            )?;
         }
     }
     Ok(())
@@ -83,6 +94,7 @@ pub(super) fn read_files(
 fn read_file(
     path: &Path,
     text: &Text<'_>,
+    environment: Environment<'_>,
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
@@ -97,7 +109,7 @@ fn read_file(
         code_lines(text).any(|(_, line)| is_restriction(&line.replace("{loopback_users,[]}", "")));
     let applications = match parse_applications(path, text) {
         Ok(applications) => applications,
-        Err(error) if has_restrictions => return Err(error),
+        Err(error) if has_restrictions || mentions_protection(text) => return Err(error),
         Err(error) => {
             if code_lines(text).any(|(_, line)| line.contains('{')) {
                 out.report_ignored(&source("the file", error.place), &error.what);
@@ -115,6 +127,13 @@ fn read_file(
             out.report_ignored(&at_line(name, application), "Menzil does not run on Erlang");
             continue;
         };
+        if prefix == "auth_ldap." && !may_use_ldap(text, environment, entries) {
+            out.report_ignored(
+                &at_line(name, application),
+                "auth_backends does not list ldap",
+            );
+            continue;
+        }
         for item in list.as_list().unwrap_or_default() {
             options.extend(item.as_property().map(|(name, value)| ApplicationOption {
                 prefix: prefix.clone(),
@@ -158,9 +177,9 @@ fn apply(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let (restrictions, others): (Vec<_>, Vec<_>) = options
-        .into_iter()
-        .partition(|option| has_restrictions && option.is_restriction());
+    let (restrictions, others): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| {
+        option.is_protection() || (has_restrictions && option.is_restriction())
+    });
     for option in restrictions {
         if option.replace_entries(entries).is_none() {
             return Err(option.source.unsupported_restriction_error(NO_KEY));
@@ -176,6 +195,12 @@ fn apply(
 }
 
 impl ApplicationOption<'_> {
+    fn is_protection(&self) -> bool {
+        let mut items = self.value.as_list().into_iter().flatten();
+        (self.prefix.is_empty() && PROTECTIONS.contains(&self.source.key.as_str()))
+            || items.any(|item| matches!(item.as_property(), Some(("ip", _))))
+    }
+
     fn is_restriction(&self) -> bool {
         let name = format!("{}{}", self.prefix, self.source.key);
         is_restriction(&name) || RELATED_RESTRICTIONS.iter().any(|part| name.contains(part))
@@ -217,6 +242,26 @@ impl ApplicationOption<'_> {
             Ok(_) | Err(_) => Ok(changed),
         }
     }
+}
+
+fn mentions_protection(text: &Text<'_>) -> bool {
+    let code: String = code_lines(text).map(|(_, line)| line).collect();
+    let mut names = PROTECTIONS.iter().chain(&["ip"]);
+    names.any(|name| code.contains(&format!("{{{name},")))
+}
+
+/// Whether the files or variables may select the LDAP backend. Otherwise its options restrict nothing.
+fn may_use_ldap(text: &Text<'_>, environment: Environment<'_>, entries: &Entries) -> bool {
+    let names_ldap = |text: &str| text.contains("ldap");
+    let mut variables = environment.0.iter();
+    code_lines(text).any(|(_, line)| line.contains("rabbit_auth_backend_ldap"))
+        || variables.any(|(name, value)| {
+            (name.starts_with("MENZIL_") || name.starts_with("RABBITMQ_")) && names_ldap(value)
+        })
+        || entries
+            .clone()
+            .into_values()
+            .any(|entry| entry.key.contains("backend") && names_ldap(&entry.value))
 }
 
 fn is_restriction(text: &str) -> bool {
@@ -287,7 +332,7 @@ fn add_argument(
         value: term.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
         ..source.clone()
     };
-    let is_restricting = is_restriction(&entry.key);
+    let is_restricting = is_restriction(&entry.key) || PROTECTIONS.contains(&entry.key.as_str());
     if term.starts_with(['[', '{']) {
         match erlang::parse(&term.replace("\\\"", "\"")) {
             Ok(value) => {

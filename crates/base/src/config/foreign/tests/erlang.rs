@@ -48,6 +48,15 @@ fn terms_apply_as_their_keys() {
          web_mqtt.tcp.port = 8081\nstomp.default_user = ada\nstomp.default_pass = x",
     );
     assert_equivalent(
+        r#"[{rabbitmq_management, [{tcp_config, [{port, 8080}, {ip, "127.0.0.1"}, {linger, {true, 0}},
+                                                 {cowboy_opts, [{idle_timeout, 120000}]}]}]},
+            {rabbit, [{ssl_listeners, [5671]}, {ssl_options, [{certfile, "/c"}, {keyfile, "/k"},
+                      {ciphers, [{ecdhe_rsa, aes_256_gcm, aead, sha384}]}]}]}]."#,
+        "management.tcp.port = 8080\nmanagement.tcp.ip = 127.0.0.1\nlisteners.ssl.1 = 5671\n\
+         ssl_options.certfile = /c\nssl_options.keyfile = /k\n\
+         ssl_options.ciphers.1 = TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+    );
+    assert_equivalent(
         r#"[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]},
             {rabbitmq_auth_backend_ldap, [{servers, ["ldap1"]}, {user_dn_pattern, "cn=${username},o=x"}]}]."#,
         "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\nauth_ldap.servers.1 = ldap1\n\
@@ -80,6 +89,14 @@ fn a_file_without_restrictions_never_stops_the_start() {
         ("[{rabbit, [{hartbeat, 1}]}].", "1: hartbeat has no effect"),
         ("[{rabbit, [\n{odd, {1, 2, 3}}]}].", "2: odd has no effect"),
         (
+            "[{rabbitmq_auth_backend_ldap, [{vhost_access_query, {constant, false}}]}].",
+            "1: rabbitmq_auth_backend_ldap has no effect",
+        ),
+        (
+            "[{lager, [{a, $,}, {b, fun m:f/1}, {c, [a|b]}]}].",
+            "1: lager has no effect",
+        ),
+        (
             "[{kernel, [{net_ticktime, 9}]}].",
             "1: kernel has no effect",
         ),
@@ -88,7 +105,7 @@ fn a_file_without_restrictions_never_stops_the_start() {
             "2: the file has no effect",
         ),
         (
-            "[{rabbit, [{load_definitions, \"/missing\"}]}].",
+            "[{rabbitmq_management, [{load_definitions, \"/missing\"}]}].",
             "1: load_definitions has no effect",
         ),
     ] {
@@ -112,7 +129,12 @@ fn a_restriction_that_cannot_apply_stops_the_start() {
         "[{rabbit, [{loopback_users, [<<\"a\">>]}]}",
         "[{rabbit, [{default_user, <<\"a\">>}, {default_pass, {encrypted, <<\"x\">>}}]}].",
         "[{rabbit, [{tcp_listeners, [{\"nowhere\", 1}]}]}].",
-        "[{rabbitmq_auth_backend_ldap, [{vhost_access_query, {constant, false}}]}].",
+        "[{rabbit, [{default_pass, <<\"x\">>},]}].",
+        "[{rabbit, [{loopback_users, []}, {default_pass, {encrypted, <<\"x\">>}}]}].",
+        "[{rabbit, [{default_permissions, [<<\"a\">>]}]}].",
+        "[{rabbitmq_management, [{tcp_config, [{ip, \"::1\"}, {odd, {1, 2, 3}}]}]}].",
+        "[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]}]}, \
+          {rabbitmq_auth_backend_ldap, [{vhost_access_query, {constant, false}}]}].",
         "[{rabbitmq_mqtt, [{allow_anonymous, perhaps}]}].",
     ] {
         let error = load(&[("rabbitmq.conf", ""), ("advanced.config", terms)], "").unwrap_err();

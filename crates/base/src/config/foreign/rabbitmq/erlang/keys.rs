@@ -40,6 +40,13 @@ const COMMON: [(&str, &str); 6] = [
     ("num_ssl_acceptors", "num_acceptors.ssl"),
 ];
 
+/// The options of a listener that only tune its sockets or its HTTP server.
+#[rustfmt::skip]
+const SOCKET_OPTIONS: [&str; 13] = [
+    "buffer", "cowboy_opts", "delay_send", "exit_on_close", "keepalive", "linger", "nodelay",
+    "num_acceptors", "recbuf", "reuseaddr", "send_timeout", "send_timeout_close", "sndbuf",
+];
+
 /// Keys with their values.
 type Pairs = Vec<(String, String)>;
 
@@ -87,6 +94,9 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         }
         "vm_memory_high_watermark" => watermark(key, "relative", term),
         "disk_free_limit" => watermark(key, "absolute", term),
+        "ciphers" if term.as_scalar().is_none() => {
+            each_item(key, term, |key, item| Some(single(key, &cipher(item)?)))
+        }
         "ip" => Some(single(key, &host(term)?)),
         // The second item of `{Nodes, disc}` is the type of the node.
         "nodes" => convert_plain(key, term.as_tuple().map_or(Some(term), <[Term]>::first)?),
@@ -101,6 +111,10 @@ fn convert_plain(key: &str, term: &Term) -> Option<Pairs> {
     each_item(key, term, |numbered_key, item| match item.as_property() {
         // RabbitMQ accepts the options of an HTTPS listener with or without this level.
         Some(("ssl_opts", value)) if key.ends_with("ssl") => convert(key, value),
+        // This key is reported as having no effect, whatever its value is.
+        Some((name, _)) if SOCKET_OPTIONS.contains(&name) => {
+            Some(single(&format!("tcp_listen_options.{name}"), "set"))
+        }
         Some((name, value)) => convert(&rename(format!("{key}.{name}")), value),
         None => Some(single(numbered_key, item.as_scalar()?)),
     })
@@ -148,6 +162,15 @@ fn watermark(key: &str, default_kind: &str, term: &Term) -> Option<Pairs> {
         Some(_) | None => (default_kind, term),
     };
     Some(single(&format!("{key}.{kind}"), amount.as_scalar()?))
+}
+
+/// Converts a name, or a tuple such as `{ecdhe_rsa, aes_256_gcm, aead, sha384}` to its IANA name.
+fn cipher(term: &Term) -> Option<String> {
+    let Some([exchange, cipher, .., hash]) = term.as_tuple() else {
+        return term.as_scalar().map(str::to_owned);
+    };
+    let [exchange, cipher, hash] = [exchange, cipher, hash].map(Term::as_scalar);
+    Some(format!("TLS_{}_WITH_{}_{}", exchange?, cipher?, hash?).to_ascii_uppercase())
 }
 
 /// Converts `Port` or `{Host, Port}`.
