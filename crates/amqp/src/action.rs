@@ -43,7 +43,7 @@ pub trait Sink {
         false
     }
 
-    /// The same for a `tx.commit`.
+    /// The same for a `tx.commit`. It is always called, because a commit can take much space at once.
     #[doc(hidden)]
     fn must_commit_wait(&mut self, _channel: ChannelKey) -> bool {
         false

@@ -284,7 +284,7 @@ impl Inbound {
     }
 
     /// Whether the frame commits a transaction whose backlog was blocked after its publishes.
-    #[cold]
+    #[inline]
     pub(super) fn must_wait_at_commit(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {
         if frame.kind == METHOD
             && split_method_id(frame).is_ok_and(|(id, _)| id == TxCommit::ID)

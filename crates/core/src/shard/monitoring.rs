@@ -224,14 +224,14 @@ impl Monitoring {
     }
 
     /// Counts a transaction that is about to be stored, whose messages took no space when they were
-    /// published. Returns the queues to pass to [`Self::count_stored_commit`].
+    /// published.
     pub(crate) fn count_commit<'a>(
         &mut self,
         queues: &Queues,
         messages: impl Iterator<Item = (u64, &'a [Entry])>,
-    ) -> Vec<QueueId> {
+    ) {
         if !self.is_near_watermark && self.blocks.quota.is_none() {
-            return Vec::new();
+            return;
         }
         let mut added: BTreeMap<QueueId, u64> = BTreeMap::new();
         for (bytes, entries) in messages {
@@ -239,16 +239,25 @@ impl Monitoring {
                 *added.entry(entry.queue).or_default() += bytes;
             }
         }
-        for (&id, &bytes) in &added {
+        for (id, bytes) in added {
             self.blocks.observe_commit(&queues.by_id, id, bytes);
         }
         self.update_flags();
-        added.into_keys().collect()
     }
 
-    /// Measures the recipients of a transaction again, so that a block applies to the next commit.
-    pub(crate) fn count_stored_commit(&mut self, queues: &Queues, recipients: &[QueueId]) {
-        for &id in recipients {
+    /// Applies a newer measurement of the disk, if that leaves less space.
+    pub(crate) fn lower_disk_stage(&mut self, stage: Stage) {
+        self.blocks.pressure.disk = self.blocks.pressure.disk.min(stage);
+        self.update_flags();
+    }
+
+    /// Blocks those recipients of a transaction that earlier commits have made too large.
+    pub(crate) fn measure_recipients(
+        &mut self,
+        queues: &Queues,
+        recipients: impl Iterator<Item = QueueId>,
+    ) {
+        for id in recipients {
             self.blocks.observe_commit(&queues.by_id, id, 0);
         }
     }

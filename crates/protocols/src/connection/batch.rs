@@ -181,7 +181,7 @@ impl<'a> LazyBatch<'a> {
     #[cold]
     pub(crate) fn find_commit_block(&mut self, channel: ChannelKey) -> Option<BlockReason> {
         let (batch, _) = self.lock()?;
-        let block = batch.shard().find_commit_block(channel)?;
+        let block = batch.find_commit_block(channel)?;
         let may_pass = batch.try_pass_block(channel.connection, &block, None);
         (!may_pass).then(|| self.reason_for_user(block))
     }

@@ -190,8 +190,7 @@ impl Shard {
                 .map(|(publish, admission)| (publish.message.total_bytes(), &admission.entries[..]))
         };
         let journaled = accepted(AdmissionResult::needs_journal_record);
-        let recipients = self
-            .monitoring
+        self.monitoring
             .count_commit(&self.queues, accepted(|_| true));
         self.monitoring.count_transaction(&self.queues, journaled);
 
@@ -230,8 +229,6 @@ impl Shard {
         for fact in transient_drops {
             self.journal_and_apply(cx, fact, false);
         }
-        self.monitoring
-            .count_stored_commit(&self.queues, &recipients);
         index
     }
 

@@ -13,6 +13,7 @@ use crate::delivery::{Channel, ChannelMode, RoutedPublish};
 use crate::headers::message_delay_ms;
 use crate::mqtt::TopicPublish;
 use crate::shard::Shard;
+use crate::shard::monitoring::Stage;
 use crate::shard::monitoring::{Exemption, PublishBlock};
 use crate::topology::{RoutingKeys, Targets};
 
@@ -118,11 +119,21 @@ impl Shard {
 
     /// Returns the block that the commit of a large transaction would meet. One that stores at most
     /// about twice what it acknowledges meets none, so that workers can continue.
+    ///
+    /// A few such commits can fill a disk between two calls of [`Shard::set_pressure`], so this calls
+    /// `measure_disk`.
     #[doc(hidden)]
-    pub fn find_commit_block(&self, key: ChannelKey) -> Option<PublishBlock> {
+    pub fn find_commit_block(
+        &mut self,
+        key: ChannelKey,
+        measure_disk: impl FnOnce() -> Stage,
+    ) -> Option<PublishBlock> {
         let ChannelMode::Transaction(transaction) = &self.clients.channels.get(&key)?.mode else {
             return None;
         };
+        if transaction.bytes <= FREE_COMMIT_BYTES_MAX {
+            return None;
+        }
         let settled_bytes: u64 = transaction
             .settlements
             .iter()
@@ -137,7 +148,11 @@ impl Shard {
             .iter()
             .flat_map(RoutedPublish::recipients);
         let distinct: BTreeSet<_> = recipients.collect();
-        self.find_block_among(distinct.into_iter(), transaction.bytes)
+        let bytes = transaction.bytes;
+        self.monitoring.lower_disk_stage(measure_disk());
+        self.monitoring
+            .measure_recipients(&self.queues, distinct.iter().copied());
+        self.find_block_among(distinct.into_iter(), bytes)
     }
 
     /// Returns the block that a message for this queue would meet.

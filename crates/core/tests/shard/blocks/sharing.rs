@@ -133,14 +133,16 @@ fn transactions_that_began_before_the_shortage_block_their_queue() {
     world.publish("", "tasks", "small");
     world.request(channel, Request::TxSelect);
     feed(&mut world, "abandoned", 40);
-    world.shard.set_pressure(LOW_DISK);
-    assert!(world.shard.find_commit_block(channel).is_none());
+    let must_wait = |world: &mut World| {
+        let block = world.shard.find_commit_block(channel, || LOW_DISK.disk);
+        block.is_some()
+    };
+    assert!(!must_wait(&mut world));
     world.request(channel, Request::TxCommit);
-    assert!(world.shard.has_blocks());
 
     // An acknowledgement frees too little to exempt a large commit.
     world.consume(channel, "tasks", "worker");
     world.ack(channel, 1);
     feed(&mut world, "abandoned", 40);
-    assert!(world.shard.find_commit_block(channel).is_some());
+    assert!(must_wait(&mut world));
 }

@@ -21,6 +21,7 @@ use crate::driver::Node;
 use crate::driver::connection::{ConnectionHandle, OutboundGuard};
 use crate::driver::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use crate::monitoring::meters::histogram::BYTES;
+use crate::resources::monitor::watermarks::current_disk_stage;
 use crate::storage::commit_log::ShardLog;
 
 /// A shard locked for a batch of commands. Dropping it unlocks the shard; the caller then flushes
@@ -124,6 +125,15 @@ impl Batch<'_> {
         self.state
             .shard
             .set_waiting(self.now_ms, connection, is_waiting);
+    }
+
+    /// Returns the block that the commit of a channel's transaction meets.
+    pub fn find_commit_block(&mut self, channel: ChannelKey) -> Option<PublishBlock> {
+        let measure_disk = || {
+            self.driver.blocks.request_review();
+            current_disk_stage(self.node)
+        };
+        self.state.shard.find_commit_block(channel, measure_disk)
     }
 
     /// Returns whether a publish may pass its block; see [`Shard::try_pass_block`].

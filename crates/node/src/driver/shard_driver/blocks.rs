@@ -30,6 +30,11 @@ pub struct BlockReport {
 }
 
 impl BlockState {
+    /// Makes the monitor set the shard's pressure, even if no limit is near by then.
+    pub(super) fn request_review(&self) {
+        self.needs_review.store(true, Ordering::Release);
+    }
+
     /// Records a block that has begun in a batch.
     #[inline]
     pub(super) fn record_new_blocks(&self, shard: &Shard) {

@@ -128,16 +128,22 @@ fn exempt_bytes(watermarks: &mut Watermarks, node: &Node, watermark: u64) -> u64
     bytes.min(watermarks.memory_total.saturating_sub(watermark) / 4 * 3)
 }
 
-fn disk_stage(node: &Node, reading: &Reading, previous: Stage) -> Stage {
-    let usage = &reading.usage;
-    if usage.disk_free_limit == 0 || !reading.is_disk_free_known {
-        return Stage::Normal;
+fn disk_stage(node: &Node, free_bytes: Option<u64>, limit: u64, previous: Stage) -> Stage {
+    match free_bytes {
+        Some(free_bytes) if limit > 0 => {
+            let headroom_bytes = free_bytes
+                .saturating_sub(limit)
+                .saturating_sub(arriving_bytes(node));
+            disk_margins(node, limit).stage(headroom_bytes, previous)
+        }
+        Some(_) | None => Stage::Normal,
     }
-    let headroom_bytes = usage
-        .disk_free
-        .saturating_sub(usage.disk_free_limit)
-        .saturating_sub(arriving_bytes(node));
-    disk_margins(node, usage.disk_free_limit).stage(headroom_bytes, previous)
+}
+
+/// Measures this node's disk now, for a writer that can use much space between two readings.
+pub(crate) fn current_disk_stage(node: &Node) -> Stage {
+    let limit = node.alarms.usage().disk_free_limit;
+    disk_stage(node, node.journal.free_bytes(), limit, Stage::Normal)
 }
 
 fn disk_margins(node: &Node, limit: u64) -> Margins {
@@ -191,8 +197,9 @@ fn update_throttling(node: &Node, reading: &Reading) {
         used => Margins::for_memory(usage.memory_limit)
             .stage(usage.memory_limit.saturating_sub(used), previous.memory),
     };
+    let disk_free = reading.is_disk_free_known.then_some(usage.disk_free);
     let pressure = Pressure {
-        disk: disk_stage(node, reading, previous.disk),
+        disk: disk_stage(node, disk_free, usage.disk_free_limit, previous.disk),
         memory,
     };
     *node.alarms.pressure.lock() = pressure;
