@@ -81,11 +81,12 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Lowers the number of latest readings and quarter hours that one transaction updates.
+    /// Lowers the number of latest readings and quarter hours that one transaction updates. With 0,
+    /// an append leaves its documents to a backfill.
     #[must_use]
     pub fn with_updates_max(self, updates_max: usize) -> Self {
         Self {
-            updates_max: updates_max.clamp(1, UPDATES_MAX),
+            updates_max: updates_max.min(UPDATES_MAX),
             ..self
         }
     }
