@@ -167,8 +167,8 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
             "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."
         }
         BacklogKind::Session => {
-            "Let its client connect. If that is a bridge, check that the remote broker accepts its \
-             messages. Deleting the session deletes its messages."
+            "Check that its client is connected and acknowledges its messages. If that is a bridge, \
+             check that the remote broker accepts them. Deleting the session deletes its messages."
         }
         BacklogKind::OfflineSessions => {
             "`menzil ctl list_mqtt_sessions` shows their messages. Let their clients connect, or \

@@ -206,7 +206,7 @@ const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// A read is large, and may have to wait, if it exceeds the budget divided by this.
 const LARGE_READ_DIVISOR: u64 = 16;
 /// The transactions that are being read may take an eighth of the memory watermark, up to this size.
-const TRANSACTION_BYTES_MAX: u64 = 256 << 20;
+const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -499,10 +499,10 @@ fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult
     for request in &fetch.wanted {
         let index = request.origin.index;
         if request.chunks.count == 0
-            && let Some(parts) = transactions.get((fetch.instance, index))
+            && let Some(parts) = transactions.get((fetch.instance, index), request.origin.part)
         {
             kept.insert(index, parts);
-        } else {
+        } else if request.chunks.count > 0 || !kept.contains_key(&index) {
             indexes.push(request.origin.fact());
         }
     }

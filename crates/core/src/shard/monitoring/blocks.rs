@@ -57,6 +57,8 @@ pub(super) struct Blocks {
     pub(super) waiting_bridges: BTreeMap<QueueId, Option<BacklogId>>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
+    /// Whether a commit has waited for disk space since the last review, which lets it try again.
+    pub(super) has_waiting_commit: bool,
 }
 
 #[derive(Debug)]

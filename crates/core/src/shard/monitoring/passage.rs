@@ -240,6 +240,23 @@ impl Shard {
         })
     }
 
+    /// Returns the block of a transaction that is too large for the remaining disk space.
+    pub(crate) fn block_until_next_review(&mut self) -> PublishBlock {
+        self.monitoring.blocks.has_waiting_commit = true;
+        let reason =
+            BlockReason::from("low on disk: the transaction is too large for the remaining space");
+        PublishBlock {
+            full_reason: BlockReason::clone(&reason),
+            reason,
+            is_quota: false,
+            is_subtask: false,
+            exemption: Exemption::Nobody,
+            cause: None,
+            remaining_bytes: 0,
+            reserve_bytes: 0,
+        }
+    }
+
     /// A backlog has no weight before it grows, so ever new ones could fill the disk with one message
     /// each. So could those at their length limit that hold much less than the message.
     fn block_of_first_message(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {

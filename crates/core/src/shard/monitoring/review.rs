@@ -153,7 +153,10 @@ impl Shard {
     #[doc(hidden)]
     pub fn needs_backlog_review(&self) -> bool {
         let blocks = &self.monitoring.blocks;
-        blocks.pressure.is_near_limit() || !blocks.tracked.is_empty() || blocks.quota.is_some()
+        blocks.pressure.is_near_limit()
+            || blocks.has_waiting_commit
+            || !blocks.tracked.is_empty()
+            || blocks.quota.is_some()
     }
 
     /// Reviews the next slice of backlogs, and returns whether there are more. It blocks those that
@@ -190,6 +193,7 @@ impl Shard {
         }
         let blocks = &mut self.monitoring.blocks;
         blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
+        blocks.ended_count += u64::from(std::mem::take(&mut blocks.has_waiting_commit));
         if blocks.blocked_count == 0 {
             blocks.exhausted_routes.clear();
             if blocks.quota_block().is_none() {

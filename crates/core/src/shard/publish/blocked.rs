@@ -22,6 +22,8 @@ use crate::topology::{RoutingKeys, Targets};
 pub(crate) const EXEMPT_PUBLISHES_PER_GET: u8 = 100;
 /// A smaller transaction never waits at its commit, like the rest of a read at the start of a block.
 const FREE_COMMIT_BYTES_MAX: u64 = 256 << 10;
+/// Once backlogs can be blocked, a commit may take the remaining disk space divided by this.
+const COMMIT_HEADROOM_DIVISOR: u64 = 4;
 /// The number of a channel's oldest deliveries that show which queues it drains.
 const EXAMINED_DELIVERIES_MAX: usize = 1000;
 
@@ -121,12 +123,12 @@ impl Shard {
     /// about twice what it acknowledges meets none, so that workers can continue.
     ///
     /// A few such commits can fill a disk between two calls of [`Shard::set_pressure`], so this calls
-    /// `measure_disk`.
+    /// `measure_disk`, which returns the stage and the space that is left before the alarm.
     #[doc(hidden)]
     pub fn find_commit_block(
         &mut self,
         key: ChannelKey,
-        measure_disk: impl FnOnce() -> Stage,
+        measure_disk: impl FnOnce() -> (Stage, u64),
     ) -> Option<PublishBlock> {
         let ChannelMode::Transaction(transaction) = &self.clients.channels.get(&key)?.mode else {
             return None;
@@ -149,10 +151,16 @@ impl Shard {
             .flat_map(RoutedPublish::recipients);
         let distinct: BTreeSet<_> = recipients.collect();
         let bytes = transaction.bytes;
-        self.monitoring.lower_disk_stage(measure_disk());
+        let (stage, headroom_bytes) = measure_disk();
+        self.monitoring.lower_disk_stage(stage);
         self.monitoring
             .measure_recipients(&self.queues, distinct.iter().copied());
-        self.find_block_among(distinct.into_iter(), bytes)
+        let block = self.find_block_among(distinct.into_iter(), bytes);
+        // Ever new backlogs could otherwise fill the disk with one commit each.
+        if stage < Stage::Throttling && bytes > headroom_bytes / COMMIT_HEADROOM_DIVISOR {
+            return PublishBlock::stricter(block, Some(self.block_until_next_review()));
+        }
+        block
     }
 
     /// Returns the block that a message for this queue would meet.

@@ -134,7 +134,9 @@ fn transactions_that_began_before_the_shortage_block_their_queue() {
     world.request(channel, Request::TxSelect);
     feed(&mut world, "abandoned", 40);
     let must_wait = |world: &mut World| {
-        let block = world.shard.find_commit_block(channel, || LOW_DISK.disk);
+        let block = world
+            .shard
+            .find_commit_block(channel, || (LOW_DISK.disk, 16 << 20));
         block.is_some()
     };
     assert!(!must_wait(&mut world));
@@ -145,4 +147,20 @@ fn transactions_that_began_before_the_shortage_block_their_queue() {
     world.ack(channel, 1);
     feed(&mut world, "abandoned", 40);
     assert!(must_wait(&mut world));
+}
+
+#[test]
+fn a_commit_waits_until_it_leaves_most_of_the_remaining_space() {
+    let mut world = world_with(&["empty"], Pressure::default());
+    world.request(key(1, 1), Request::TxSelect);
+    feed(&mut world, "empty", 40);
+    let must_wait = |world: &mut World, headroom_bytes: u64| {
+        let measure = || (LOW_DISK.disk, headroom_bytes);
+        world.shard.find_commit_block(key(1, 1), measure).is_some()
+    };
+    assert!(must_wait(&mut world, 8 << 20));
+    let before = world.shard.unblock_count();
+    review(&mut world);
+    assert_eq!(world.shard.unblock_count(), before + 1);
+    assert!(!must_wait(&mut world, 16 << 20));
 }

@@ -3,9 +3,10 @@
 //! A transaction is one journal record, and a queue reads a few of its messages at a time. Each of those
 //! reads would otherwise read and decode the whole record.
 //!
-//! Invariant: apart from the newest, the records fit into the limit that [`Transactions::insert`] gets.
+//! A record in use is never replaced, because queues that read in turn would then all miss.
+//!
+//! Invariant: several records together fit into the limit that [`Transactions::insert`] gets.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,9 +24,8 @@ pub(super) const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The message of each fact in a record, if it has one.
 pub(super) type Parts = Arc<[Option<Arc<Message>>]>;
 
-/// The record that was used last is at the back.
 #[derive(Default)]
-pub(super) struct Transactions(Mutex<VecDeque<Record>>);
+pub(super) struct Transactions(Mutex<Vec<Record>>);
 
 struct Record {
     key: ChunkKey,
@@ -35,31 +35,31 @@ struct Record {
 }
 
 impl Transactions {
-    pub(super) fn get(&self, key: ChunkKey) -> Option<Parts> {
+    /// Returns a record's messages. The record is dropped when the last of them is wanted.
+    pub(super) fn get(&self, key: ChunkKey, part: u32) -> Option<Parts> {
         let mut records = self.0.lock();
         let position = records.iter().position(|record| record.key == key)?;
-        let mut record = records.remove(position)?;
+        let record = records.get_mut(position)?;
         record.used_at = Instant::now();
         let parts = Arc::clone(&record.parts);
-        records.push_back(record);
+        if parts.iter().rposition(Option::is_some) == Some(part as usize) {
+            records.swap_remove(position);
+        }
         Some(parts)
     }
 
     pub(super) fn insert(&self, key: ChunkKey, parts: Parts, bytes: u64, total_bytes_max: u64) {
         let mut records = self.0.lock();
         records.retain(|record| record.key != key);
-        let mut total_bytes = bytes + records.iter().map(|record| record.bytes).sum::<u64>();
-        while total_bytes > total_bytes_max
-            && let Some(oldest) = records.pop_front()
-        {
-            total_bytes -= oldest.bytes;
+        let used_bytes: u64 = records.iter().map(|record| record.bytes).sum();
+        if records.is_empty() || used_bytes + bytes <= total_bytes_max {
+            records.push(Record {
+                key,
+                parts,
+                bytes,
+                used_at: Instant::now(),
+            });
         }
-        records.push_back(Record {
-            key,
-            parts,
-            bytes,
-            used_at: Instant::now(),
-        });
     }
 
     /// Drops the idle records, and returns whether any remain.

@@ -21,7 +21,7 @@ use crate::driver::Node;
 use crate::driver::connection::{ConnectionHandle, OutboundGuard};
 use crate::driver::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use crate::monitoring::meters::histogram::BYTES;
-use crate::resources::monitor::watermarks::current_disk_stage;
+use crate::resources::monitor::watermarks::measure_disk_now;
 use crate::storage::commit_log::ShardLog;
 
 /// A shard locked for a batch of commands. Dropping it unlocks the shard; the caller then flushes
@@ -131,7 +131,7 @@ impl Batch<'_> {
     pub fn find_commit_block(&mut self, channel: ChannelKey) -> Option<PublishBlock> {
         let measure_disk = || {
             self.driver.blocks.request_review();
-            current_disk_stage(self.node)
+            measure_disk_now(self.node)
         };
         self.state.shard.find_commit_block(channel, measure_disk)
     }
