@@ -50,8 +50,8 @@ pub(crate) struct SeriesWriter {
     /// Whether the backfill waits for disk space.
     is_paused: bool,
     clocks: Clocks,
-    /// The scattered readings that were left unmarked since the series last caught up.
-    uncounted_scattered: usize,
+    /// The space for the late readings that were left unmarked since the series last caught up.
+    uncounted_late_bytes: u64,
     /// Since when the backfill counts the rest of a batch that was too much for one transaction.
     finishing_since: Option<Instant>,
     /// The documents that have been stored since then, including that batch.
@@ -252,7 +252,7 @@ impl SeriesWriter {
         Ok(has_counted)
     }
 
-    /// Marks the documents with scattered times, unless their rollups fit with room to spare. Once
+    /// Marks the documents whose late readings would take the space of the other devices. Once
     /// stored without the mark, they would have to be counted before any later document.
     fn mark_scattered(&mut self, target: &Target<'_>, rows: &mut Cow<'_, [Row]>, from: Cursor) {
         let Some(state) = &self.state else {
@@ -262,15 +262,13 @@ impl SeriesWriter {
             return;
         }
         if state.counted_id >= from.last_id {
-            self.uncounted_scattered = 0;
+            self.uncounted_late_bytes = 0;
         }
-        let scattered = self.clocks.examine(rows, state);
-        let updates = self.uncounted_scattered + scattered.readings;
-        if scattered.readings == 0 || DiskBudget::fits_without_throttling(target, updates) {
-            self.uncounted_scattered = updates;
-        } else {
-            scattered.mark(rows);
-        }
+        let mut space = DiskBudget::rollup_space(target);
+        space.bytes = space.bytes.saturating_sub(self.uncounted_late_bytes);
+        let bytes_before = space.bytes;
+        self.clocks.mark(rows, state, &mut space);
+        self.uncounted_late_bytes += bytes_before - space.bytes;
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.

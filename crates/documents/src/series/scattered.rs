@@ -1,11 +1,12 @@
-//! Finds the readings of devices whose clocks give each message another date.
+//! Keeps the late readings of one device from taking the disk space of all series.
 //!
-//! Each such reading needs new rollups, which take many times the space of its document. If they do
-//! not fit on the disk, the document gets the field `_scattered_time` before it is stored, and is
-//! then not counted until a rebuild. Cluster members and backups therefore agree on it.
+//! A reading in another quarter hour needs new rollups, which can take many times the space of its
+//! document. If they do not fit on the disk, the document may get the field `_scattered_time` before it
+//! is stored, and is then not counted until a rebuild. Cluster members therefore agree on it.
 //!
-//! Invariant: a backlog of the last year whose readings are close together is never marked, and neither
-//! is a clock that is wrong but runs steadily.
+//! A broken clock's readings are *scattered*, and are marked almost at once. Those of any other device
+//! are marked only beyond its *share*. Invariant: nothing is marked while its rollups fit, and neither are
+//! the readings of a clock that is wrong but runs steadily.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,7 +14,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use serde::Deserialize;
 
-use super::{State, readings};
+use super::{Settings, State, readings};
 use crate::document::Row;
 use crate::document::description::device_time;
 
@@ -44,6 +45,9 @@ const SHARED_FAULT_CLOCKS_MIN: usize = 8;
 const FREE_READINGS_PER_DEVICE: usize = 2000;
 const FREE_READINGS_PER_DAY: usize = 20_000;
 
+/// The approximate space of a reading that needs new rollups.
+const READING_BYTES: u64 = 256;
+
 const CLOCKS_MAX: usize = 100_000;
 
 /// The number of devices that the state names.
@@ -67,60 +71,111 @@ struct Clock {
     times: [i64; 2],
     /// When the last reading arrived.
     arrival: i64,
-    was_scattered: bool,
+    was_marked: bool,
     jumps: u8,
     free_readings: usize,
+    used_share_bytes: u64,
 }
 
-/// The documents of a batch whose times are scattered.
-#[derive(Default)]
-pub struct Scattered {
-    positions: Vec<usize>,
-    /// The number of their readings, each of which needs new rollups.
-    pub readings: usize,
+/// The disk space for the rollups of late readings.
+pub struct RollupSpace {
+    /// What is left for any reading. [`Clocks::mark`] deducts what it leaves unmarked.
+    pub bytes: u64,
+    /// What each device may take beyond that.
+    pub share_bytes: u64,
+}
+
+/// How a reading follows the previous one of its device.
+#[derive(Debug, PartialEq)]
+enum Step {
+    /// It needs the same rollups.
+    SameQuarterHour,
+    /// The clock has advanced as much as the real time.
+    Steady,
+    Backlog,
+    Scattered,
 }
 
 impl Clocks {
-    /// Examines new documents, in the order of their arrival.
-    pub fn examine(&mut self, rows: &[Row], state: &State) -> Scattered {
-        let mut scattered = Scattered::default();
+    /// Whether the document's time is far enough from its arrival to be examined.
+    pub fn examines(row: &Row) -> bool {
+        examined_time(row).is_some()
+    }
+
+    /// Examines new documents in the order of their arrival, and marks those that get no rollups.
+    pub fn mark(&mut self, rows: &mut Cow<'_, [Row]>, state: &State, space: &mut RollupSpace) {
         if state.details.scattered_after.is_none() {
-            return scattered;
+            return;
         }
         let mut path = String::new();
+        let mut marked = Vec::new();
         for (position, row) in rows.iter().enumerate() {
-            let arrival = row.received_at.cast_signed();
-            let is_examined = |time: &i64| time.abs_diff(arrival) > OFFSET_MS_MIN;
-            let Some(time) = device_time(row).filter(is_examined) else {
+            let Some(time) = examined_time(row) else {
                 continue;
             };
+            let arrival = row.received_at.cast_signed();
             let mut count = 0;
             readings::visit(row, state, &mut path, &mut |_, _| count += 1);
             let device = self.hasher.hash_one(readings::topic(row, state));
-            if count > 0
-                && self.is_scattered(device, time, arrival)
-                && !self.take_free_readings(device, count, row.received_at / DAY_MS)
-            {
-                scattered.positions.push(position);
-                scattered.readings += count;
+            if count > 0 && self.must_mark(device, [time, arrival], count, space) {
+                marked.push(position);
             }
         }
-        scattered
+        for position in marked {
+            if let Some(row) = rows.to_mut().get_mut(position)
+                && let Some(members) = row.doc.strip_prefix('{')
+            {
+                row.doc = format!("{{{KEY}true,{members}");
+            }
+        }
     }
 
-    fn is_scattered(&mut self, device: u64, time: i64, arrival: i64) -> bool {
+    /// Decides on a document of `count` readings, given its time and its arrival.
+    fn must_mark(
+        &mut self,
+        device: u64,
+        [time, arrival]: [i64; 2],
+        count: usize,
+        space: &mut RollupSpace,
+    ) -> bool {
+        let bytes = count as u64 * READING_BYTES;
+        let step = self.advance(device, time, arrival);
+        let fits = bytes <= space.bytes;
+        let day = arrival.cast_unsigned() / DAY_MS;
+        let is_free =
+            step == Step::Scattered && !fits && self.take_free_readings(device, count, day);
+        let Some(clock) = self.by_device.get_mut(&device) else {
+            return false;
+        };
+        clock.was_marked = match step {
+            Step::SameQuarterHour => clock.was_marked,
+            Step::Steady => false,
+            Step::Backlog | Step::Scattered if fits => {
+                space.bytes -= bytes;
+                clock.used_share_bytes = 0;
+                false
+            }
+            Step::Backlog => {
+                clock.used_share_bytes += bytes;
+                clock.used_share_bytes > space.share_bytes
+            }
+            Step::Scattered => !is_free,
+        };
+        clock.was_marked
+    }
+
+    fn advance(&mut self, device: u64, time: i64, arrival: i64) -> Step {
         let Some(clock) = self.by_device.get_mut(&device) else {
             self.add_clock(device, time, arrival);
-            return false;
+            return Step::Backlog;
         };
         let [last, _] = clock.times;
         if time.div_euclid(QUARTER_HOUR_MS) == last.div_euclid(QUARTER_HOUR_MS) {
-            // It needs the same rollups as the last reading.
-            return clock.was_scattered;
+            return Step::SameQuarterHour;
         }
         let last_offset = last.saturating_sub(clock.arrival);
         let drift = time.saturating_sub(arrival).abs_diff(last_offset);
-        let is_steady = drift <= QUARTER_HOUR_MS.cast_unsigned();
+        let elapsed = arrival.abs_diff(clock.arrival);
         clock.arrival = arrival;
 
         self.broken_count -= usize::from(clock.is_broken());
@@ -128,8 +183,14 @@ impl Clocks {
         self.broken_count += usize::from(clock.is_broken());
         let shares_fault = self.broken_count >= SHARED_FAULT_CLOCKS_MIN && clock.jumps > 0;
         let keeps_jumping = !is_near && (clock.is_broken() || shares_fault);
-        clock.was_scattered = !is_steady && (keeps_jumping || time.abs_diff(arrival) > REMOTE_MS);
-        clock.was_scattered
+        // The last reading is the first of its quarter hour, so a backlog passes one in almost no time.
+        if drift <= (2 * elapsed).min(QUARTER_HOUR_MS.cast_unsigned()) {
+            Step::Steady
+        } else if keeps_jumping || time.abs_diff(arrival) > REMOTE_MS {
+            Step::Scattered
+        } else {
+            Step::Backlog
+        }
     }
 
     /// Returns whether this many scattered readings of the device are still free.
@@ -158,9 +219,10 @@ impl Clocks {
         let clock = Clock {
             times: [time; 2],
             arrival,
-            was_scattered: false,
+            was_marked: false,
             jumps: 0,
             free_readings: 0,
+            used_share_bytes: 0,
         };
         self.by_device.insert(device, clock);
     }
@@ -185,18 +247,8 @@ impl Clock {
     }
 }
 
-impl Scattered {
-    /// Marks the documents in the rows that were examined.
-    pub fn mark(&self, rows: &mut Cow<'_, [Row]>) {
-        for position in &self.positions {
-            if let Some(row) = rows.to_mut().get_mut(*position)
-                && let Some(members) = row.doc.strip_prefix('{')
-                && !members.contains(KEY)
-            {
-                row.doc = format!("{{{KEY}true,{members}");
-            }
-        }
-    }
+fn examined_time(row: &Row) -> Option<i64> {
+    device_time(row).filter(|time| time.abs_diff(row.received_at.cast_signed()) > OFFSET_MS_MIN)
 }
 
 /// Whether a document was marked since the last rebuild.
@@ -214,6 +266,13 @@ pub(super) fn is_marked(row: &Row, state: &State) -> bool {
 }
 
 impl State {
+    /// Returns a state with which [`Clocks::mark`] reads documents before the series exist.
+    pub fn for_marking(settings: &Settings) -> Self {
+        let mut state = Self::default();
+        state.configure(settings);
+        state
+    }
+
     /// Returns some of the devices whose marked documents were not counted.
     pub fn scattered_devices(&self) -> impl Iterator<Item = &String> {
         self.details.scattered_devices.iter()
@@ -234,10 +293,27 @@ mod tests {
     const DAY: i64 = DAY_MS.cast_signed();
     const NOW: i64 = 10_000 * DAY;
 
+    /// The readings of a document that gets none free.
+    const WIDE: usize = FREE_READINGS_PER_DEVICE + 1;
+
+    fn no_space(share_bytes: u64) -> RollupSpace {
+        RollupSpace {
+            bytes: 0,
+            share_bytes,
+        }
+    }
+
     /// Takes the ages of the readings in days.
     fn count_scattered(clocks: &mut Clocks, device: u64, ages: impl Iterator<Item = i64>) -> usize {
-        ages.filter(|age| clocks.is_scattered(device, NOW - age * DAY, NOW))
-            .count()
+        ages.filter(|age| {
+            clocks.must_mark(
+                device,
+                [NOW - age * DAY, NOW],
+                WIDE,
+                &mut no_space(u64::MAX),
+            )
+        })
+        .count()
     }
 
     fn random_ages(count: i64, span: i64) -> impl Iterator<Item = i64> {
@@ -262,7 +338,7 @@ mod tests {
         assert_eq!(count_scattered(&mut clocks, 1, -500..-400), 99);
         for minute in 0..1000 {
             let time = minute * 60_000;
-            assert!(!clocks.is_scattered(2, time, NOW + time));
+            assert!(!clocks.must_mark(2, [time, NOW + time], WIDE, &mut no_space(1 << 20)));
         }
     }
 
@@ -281,10 +357,26 @@ mod tests {
     }
 
     #[test]
+    fn a_backlog_takes_the_space_that_is_left_and_then_its_share() {
+        let mut clocks = Clocks::default();
+        let mut space = RollupSpace {
+            bytes: 100 * READING_BYTES,
+            share_bytes: 50 * READING_BYTES,
+        };
+        let mut count_unmarked = |device| {
+            let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);
+            times
+                .filter(|time| !clocks.must_mark(device, [*time, NOW], 1, &mut space))
+                .count()
+        };
+        assert_eq!([count_unmarked(0), count_unmarked(1)], [150, 50]);
+    }
+
+    #[test]
     fn free_readings_are_limited_for_each_device_and_each_day() {
         let mut clocks = Clocks::default();
         let mut count_free = |device, day| {
-            clocks.is_scattered(device, 0, NOW);
+            clocks.advance(device, 0, NOW);
             (0..100)
                 .filter(|_| clocks.take_free_readings(device, 100, day))
                 .count()

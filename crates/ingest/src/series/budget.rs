@@ -11,6 +11,7 @@
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
+use menzil_documents::series::RollupSpace;
 use menzil_model::Name;
 use menzil_node::driver::Node;
 use menzil_node::resources::monitor::watermarks::{disk_headroom, disk_throttling_margin};
@@ -40,6 +41,7 @@ pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
 
 /// The smallest share.
 const SHARE_BYTES_MIN: u64 = 16 << 20;
+pub(crate) const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
 
 /// A new document pays for this multiple of its size, of which it takes up to half itself. A pause
 /// therefore ends before the documents that wait for retention take more space than it saves.
@@ -73,11 +75,15 @@ impl DiskBudget {
         self.reused_bytes = self.reused_bytes.min(bytes);
     }
 
-    /// Whether these updates leave so much space that no publisher is throttled for it.
-    pub(super) fn fits_without_throttling(target: &Target<'_>, updates: usize) -> bool {
+    /// Returns the space that late readings may take. Beyond the point at which publishers are throttled,
+    /// a device gets half of the collection's share.
+    pub(super) fn rollup_space(target: &Target<'_>) -> RollupSpace {
         let usable_bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
         let margin_bytes = disk_throttling_margin(&target.ingest.node);
-        usable_bytes.saturating_sub(margin_bytes) / UPDATE_BYTES >= updates as u64
+        RollupSpace {
+            bytes: usable_bytes.saturating_sub(margin_bytes),
+            share_bytes: (margin_bytes / 18).max(DEVICE_SHARE_BYTES_MIN),
+        }
     }
 
     fn reusable_bytes(&self) -> u64 {

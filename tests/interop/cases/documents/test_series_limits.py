@@ -126,9 +126,10 @@ def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
         small.join(cluster[0].token())
         cluster.wait_until_replicated()
         rule = {"collection": "readings", "exchange": "amq.topic", "time_field": "ts", "split_path": "r",
-                "series": True}
+                "series": True, "device_field": "id"}
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
-        batch = {"r": [{"ts": START - n * 16 * HOUR} for n in range(500)]} | {f"f{n}": 0.5 for n in range(100)}
+        readings = [{"ts": START - n * 16 * HOUR, "id": "ab"[n % 2]} for n in range(500)]
+        batch = {"r": readings} | {f"f{n}": 0.5 for n in range(100)}
         ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
         until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule | {"fields": [{"name": "f1"}]})
@@ -275,7 +276,8 @@ def test_scattered_times_of_one_device_do_not_pause_the_others(short_of_space, u
 @pytest.mark.parametrize("times", [
     [one["ts"] + second * 1000 for one in scattered(1000) for second in (0, 1)],
     [START - days * DAY for days in range(2400, 400, -1)],
-], ids=["pairs", "advancing"])
+    [START - (n * n * 7919 % 360) * DAY - third * HOUR // 3 for n in range(1000) for third in range(3)],
+], ids=["pairs", "advancing", "bursts"])
 def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space, until, times):
     own = short_of_space
     set_rule(own)
@@ -284,7 +286,23 @@ def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space
     send(own, one_each({"ts": START, "temp": 4, "_scattered_time": True}, topic="site/a/good"))
     send(own, one_each({"ts": START + 1, "temp": 5, "_scattered_time": True}, topic="site/a/good"))
     until(lambda: counted(own, field="temp") == 2, limit=120)
-    assert 0 < counted(own, field="f1") < 150
+    assert 0 < counted(own, field="f1") < 600
+
+
+def test_a_restore_does_not_pause_for_the_scattered_times_in_its_journal(short_of_space, tmp_path, until):
+    own = short_of_space
+    set_rule(own, max_documents=100)
+    with following(own, tmp_path / "backup") as follower:
+        send(own, one_each(*scattered(4000, **{f"f{n}": n + 0.5 for n in range(100)}), topic="site/a/broken"))
+        send(own, one_each({"ts": START, "temp": 4}, topic="site/a/good"))
+        until(lambda: counted(own, field="temp") == 1, limit=120)
+        own.stop()
+        assert follower.wait(60) == 0
+    shutil.rmtree(own.data)
+    menzil("restore", tmp_path / "backup", "--data-dir", own.data)
+    own.start()
+    until(lambda: counted(own, field="temp") == 1, limit=60)
+    assert listed(own)["count"] == 100 and counted(own, field="f1") < 1000
 
 
 def test_small_transactions_keep_to_the_budget_too(small_disk, until):
@@ -294,7 +312,8 @@ def test_small_transactions_keep_to_the_budget_too(small_disk, until):
         set_rule(own)
         fields = {f"f{n}": n + 0.5 for n in range(500)}
         for number in range(2000):
-            send(own, one_each({"ts": START - number * 4 * HOUR} | fields))
+            # Each device stays within its own share.
+            send(own, one_each({"ts": START - number * 4 * HOUR} | fields, topic=f"site/a/{number // 50}"))
             until(lambda: listed(own)["count"] == number + 1, limit=60, pause=0.001)  # noqa: B023
             assert shutil.disk_usage(small_disk).free > limit
             if number % 10 == 0 and "series_paused" in findings(own):
@@ -302,11 +321,12 @@ def test_small_transactions_keep_to_the_budget_too(small_disk, until):
         pytest.fail("the series did not pause")
 
 
-def test_a_backlog_in_order_waits_for_space_and_loses_no_reading(short_of_space, until):
+def test_backlogs_within_their_shares_wait_for_space_and_lose_no_reading(short_of_space, until):
     own = short_of_space
     set_rule(own, max_age_seconds=1)
-    fields = {f"f{n}": n + 0.5 for n in range(200)}
-    send(own, one_each(*({"ts": START - n * 4 * HOUR} | fields for n in range(2000)), topic="site/a/van"))
+    fields = {f"f{n}": n + 0.5 for n in range(100)}
+    for van in range(10):
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(200)), topic=f"site/a/van{van}"))
     send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
     until(lambda: "series_paused" in findings(own), limit=120)
     add_space(own, until)
