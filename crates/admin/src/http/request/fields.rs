@@ -139,7 +139,7 @@ const STATISTIC_PREFIXES: [&str; 7] = [
 ];
 
 /// Fields of a `GET` response that cannot be set. Clients send them back unchanged.
-const READ_ONLY_FIELDS: [&str; 21] = [
+const READ_ONLY_FIELDS: [&str; 24] = [
     "cluster_state",
     "created_by",
     "consumer_capacity",
@@ -150,6 +150,9 @@ const READ_ONLY_FIELDS: [&str; 21] = [
     "disk_writes",
     "effective_policy_definition",
     "exclusive_consumer_tag",
+    "head_message_timestamp",
+    "internal",
+    "internal_owner",
     "leader",
     "members",
     "memory",
