@@ -87,9 +87,23 @@ def test_without_a_mount_the_data_is_on_an_anonymous_volume(podman, config, opti
     assert retained(podman) == "warm\n"
 
 
+def test_a_data_folder_alone_selects_mosquitto(podman, tmp_path):
+    (tmp_path / "data").mkdir(mode=0o700)
+    start(podman, f"--volume={tmp_path}/data:/mosquitto/data")
+    assert_runs_as(podman, 1883)
+    assert (tmp_path / "data" / "menzil" / "format").exists()
+
+
 def test_a_file_that_only_root_can_read_is_used(podman, config, tmp_path):
-    (tmp_path / "config" / "mosquitto.conf").chmod(0o600)
+    folder = tmp_path / "config"
+    (folder / "more").mkdir()
+    (folder / "mosquitto.conf").rename(folder / "more" / "main.conf")
+    (folder / "mosquitto.conf").write_text("include_dir /mosquitto/config/more\n")
+    (folder / "more" / "main.conf").chmod(0o600)
     start(podman, f"{config}:ro")
+    assert "reloaded" in shell(podman, "menzil ctl reload")
+    (folder / "more" / "main.conf").write_text(MOSQUITTO_CONF + "# changed\n")
+    assert "only a copy" in shell(podman, "! menzil ctl reload 2>&1")
     assert_runs_as(podman, 1883)
     shell(podman, "mosquitto_pub -t fridge -m warm -r -q 1")
     assert retained(podman) == "warm\n"

@@ -30,6 +30,16 @@ pub fn read_lines<'a>(
     path: &'a Path,
     mut visit: impl FnMut(&str, LineLocation<'a>) -> Result<(), String>,
 ) -> Result<(), String> {
+    read_decoded_lines(setting, path, |text, location| visit(text?, location))
+}
+
+/// Like [`read_lines`], but `visit` also gets the error of each line that cannot be decoded.
+#[doc(hidden)]
+pub fn read_decoded_lines<'a>(
+    setting: &str,
+    path: &'a Path,
+    mut visit: impl FnMut(Result<&str, String>, LineLocation<'a>) -> Result<(), String>,
+) -> Result<(), String> {
     if path.as_os_str().is_empty() {
         return Ok(());
     }
@@ -38,7 +48,10 @@ pub fn read_lines<'a>(
         format!("{file}: cannot read the file: {error}; set {setting} to a readable file")
     })?;
     for entry in Text::decode(&bytes).content_lines() {
-        let (line, text) = entry.map_err(|error| format!("{file}:{}: {error}", error.line))?;
+        let (line, text) = match entry {
+            Ok((line, text)) => (line, Ok(text)),
+            Err(error) => (error.line, Err(error.to_string())),
+        };
         visit(text, LineLocation { file: path, line })
             .map_err(|what| format!("{file}:{line}: {what}"))?;
     }

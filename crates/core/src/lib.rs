@@ -131,7 +131,7 @@ pub use self::{
         ClientDelivery, ClientInFlight, mqtt_properties_as_amqp, shared_filter_of_name,
         shared_queue_hint,
     },
-    policy::{Inclusion, check_policy_level},
+    policy::{Inclusion, check_policy_level, is_policy_key},
     queue::{AlertThresholds, Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
     shard::{
         ActionStep, DepartureReason, DryRunTotals, EventSubscriber, FullTargets, Handoff,

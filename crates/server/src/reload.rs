@@ -6,16 +6,17 @@ mod changes;
 mod successors;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use menzil_base::config::{self, Anonymous, FileKind, Listener, Settings, Sources};
+use menzil_base::config::{self, Anonymous, FileKind, Listener, Protocol, Settings, Sources};
 use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
 use menzil_node::driver::reloads::{ReloadOutcome, Reloaded};
 
 use self::changes::Changes;
-use self::successors::{Succession, limit_anonymous_access};
+use self::successors::{Succession, is_on, limit_anonymous_access};
 use crate::serving::Serving;
 
 /// What the start or the last reload has applied.
@@ -67,6 +68,35 @@ impl Applied {
                 settings.loopback_users.push(user.clone());
             }
         }
+    }
+
+    /// Fails if other users or rules would replace those of an open listener that the settings no
+    /// longer describe. They were meant for another address.
+    fn check_kept_rules(
+        &self,
+        settings: &Settings,
+        successions: &[Succession<'_>],
+        listeners: &BTreeMap<String, Listener>,
+        file: FileKind,
+    ) -> Result<(), String> {
+        let loses_topics = settings.mqtt_topics.is_empty() && !self.settings.mqtt_topics.is_empty();
+        for succession in successions {
+            let running = succession.running;
+            let current = self.listeners.get(&running.name).unwrap_or(running);
+            let is_undescribed =
+                succession.is_outdated() || (file == FileKind::Empty && is_on(running));
+            if is_undescribed
+                && (running.protocol.accepts_mqtt() || running.protocol == Protocol::Resp)
+                && let Some(new) = listeners.get(&running.name)
+                && (loses_topics || replaces_restrictions(&current.settings, &new.settings))
+            {
+                return Err(format!(
+                    "the listener on {} is no longer in the settings, and would lose its users or rules: restart",
+                    running.address
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// An MQTT listener can have its own users and topic rules, which are stored under a name called
@@ -121,6 +151,7 @@ async fn try_reload(
     sources: &Sources,
     applied: &mut Applied,
 ) -> ReloadOutcome {
+    check_copied_files(sources)?;
     let mut settings = config::load(sources).map_err(|error| error.to_string())?;
     if trial::is_active() {
         crate::trial::restrict(&mut settings);
@@ -135,6 +166,7 @@ async fn try_reload(
         applied.keep_login_limits(&mut settings);
     }
     let listeners = applied.reload_listeners(&successions, &reloaded, file);
+    applied.check_kept_rules(&settings, &successions, &listeners, file)?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls_names = successors::tls_names(&successions);
     let tls = node.tls.prepare(&settings, &tls_names)?;
@@ -170,10 +202,52 @@ async fn try_reload(
     for key in &changes.after_restart {
         log::warn("a changed setting needs a restart", &[("setting", key)]);
     }
+    if node.cluster.is_some() {
+        log::info(
+            "MQTT clients get the users and rules of their virtual host's leader, so reload every node",
+            &[],
+        );
+    }
     Ok(Reloaded {
         listeners: serving.open_listener_names(),
         after_restart: changes.after_restart.into_iter().collect(),
     })
+}
+
+fn replaces_restrictions(old: &Settings, new: &Settings) -> bool {
+    let is_replaced = |old: &Path, new: &Path| !old.as_os_str().is_empty() && old != new;
+    is_replaced(&old.mqtt_password_file, &new.mqtt_password_file)
+        || is_replaced(&old.mqtt_acl_file, &new.mqtt_acl_file)
+        || is_replaced(
+            &old.mqtt_dynamic_security_file,
+            &new.mqtt_dynamic_security_file,
+        )
+        || !new
+            .mqtt_client_id_prefix
+            .starts_with(&old.mqtt_client_id_prefix)
+}
+
+/// The drop-in image gives the server copies of the files that only root can read. It lists each
+/// original and its copy in a variable, one path on a line.
+fn check_copied_files(sources: &Sources) -> Result<(), String> {
+    let variable = sources
+        .environment
+        .iter()
+        .find(|(name, _)| name == "MENZIL_COPIED_FILES");
+    let paths: Vec<_> = variable.iter().flat_map(|(_, list)| list.lines()).collect();
+    let modified = |path| {
+        std::fs::metadata(path)
+            .and_then(|file| file.modified())
+            .ok()
+    };
+    for [original, copy] in paths.as_chunks().0 {
+        if modified(original) != modified(copy) {
+            return Err(format!(
+                "{original} may have changed, but the server has only a copy: restart, or let its user read the files"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Identifies an MQTT listener that has its own users, topic rules or mount point (topic prefix).

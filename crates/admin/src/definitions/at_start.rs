@@ -110,7 +110,8 @@ pub(super) fn import_usable(
     })?;
 
     let describe = |error| describe_error(&node.settings, error);
-    let skipped: Vec<_> = definitions.skipped.iter().map(describe).collect();
+    let errors = definitions.skipped.iter().chain(&definitions.reduced);
+    let skipped: Vec<_> = errors.map(describe).collect();
     for reason in &skipped {
         log::warn(
             "an entry of the definitions was left out",

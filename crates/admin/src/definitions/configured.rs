@@ -1,24 +1,31 @@
 //! The content of the `definitions` setting, from which a start leaves out unusable entries.
 //!
-//! Invariant: leaving out an entry never gives a user access that the file would have removed.
+//! Invariant: leaving out an entry never gives a user access that the file would have removed, and
+//! never lets a queue discard messages that its policy would have kept.
 
 use std::collections::BTreeSet;
 
 use menzil_base::config::Settings;
+use menzil_core::is_policy_key;
 use menzil_node::auth::users::Users;
 use menzil_node::metadata::changes::VHOST_LIMITS;
 use serde_json::json;
 
-use super::file::{Binding, DefinitionsFile};
+use super::file::{Binding, DefinitionsFile, Policy};
 use super::{EntryLocation, ImportError, ParsedDefinitions, plan, syntax};
 
 /// The global parameter with the hash of the files that were last imported at a start.
 pub(super) const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
+/// The policy keys without which messages are discarded.
+const KEEPING_KEYS: [&str; 3] = ["dead-letter-exchange", "alternate-exchange", "overflow"];
+
 const CONNECTIONS_LIMIT: &str = "max-connections";
 
-/// Each skipped entry costs one more pass over the files, so the start fails beyond this number.
+/// Each skipped entry costs one more pass over the files. The start fails once it has skipped this many
+/// entries, and has also read this many bytes.
 const SKIPPED_MAX: usize = 200;
+const READ_BYTES_MAX: usize = 512 << 20;
 
 /// The files of the `definitions` setting.
 pub struct ConfiguredDefinitions {
@@ -28,6 +35,8 @@ pub struct ConfiguredDefinitions {
     pub(super) digest: Option<String>,
     /// The errors of the entries that are left out, with their locations in the whole files.
     pub(super) skipped: Vec<ImportError>,
+    /// The errors of the policies that are imported without their unknown keys.
+    pub(super) reduced: Vec<ImportError>,
     /// The further bindings of objects that were left out.
     dependent_bindings: Vec<EntryLocation>,
 }
@@ -38,6 +47,7 @@ impl ConfiguredDefinitions {
             files,
             digest,
             skipped: Vec::new(),
+            reduced: Vec::new(),
             dependent_bindings: Vec::new(),
         }
     }
@@ -52,6 +62,7 @@ impl ConfiguredDefinitions {
     ) -> Result<(), ImportError> {
         // The state may have changed since an earlier call, for example by a restore.
         self.skipped.clear();
+        self.reduced.clear();
         self.dependent_bindings.clear();
         loop {
             let Err(mut error) = plan::build_plans(self.usable_entries()?).and_then(&mut attempt)
@@ -65,11 +76,18 @@ impl ConfiguredDefinitions {
             if error.is_temporary || self.may_restrict_access(location, settings, users)? {
                 return Err(error);
             }
-            if self.skipped.len() >= SKIPPED_MAX {
-                error.what = format!(
-                    "{}; a start leaves out at most {SKIPPED_MAX} unusable entries, so correct the file",
-                    error.what
-                );
+            if self.has_skipped_too_many() {
+                error.what +=
+                    "; too many entries are unusable to leave them out, so correct the file";
+                return Err(error);
+            }
+            if self.can_reduce_policy(&error)? {
+                error.what += "; its other keys apply";
+                self.reduced.push(error);
+                continue;
+            }
+            if self.may_lose_messages(&error)? {
+                error.what += "; without this policy, its queues could discard messages";
                 return Err(error);
             }
             let others = self.bindings_with_the_same_cause(&error)?;
@@ -83,6 +101,49 @@ impl ConfiguredDefinitions {
             self.dependent_bindings.extend(others);
             self.skipped.push(error);
         }
+    }
+
+    fn has_skipped_too_many(&self) -> bool {
+        let count = self.skipped.len() + self.reduced.len();
+        let file_bytes: usize = self.files.iter().map(Vec::len).sum();
+        count >= SKIPPED_MAX && count * file_bytes >= READ_BYTES_MAX
+    }
+
+    /// Whether the failed entry is a policy that has both known and unknown keys.
+    fn can_reduce_policy(&self, error: &ImportError) -> Result<bool, ImportError> {
+        let Some(EntryLocation("policies", index)) = error.entry else {
+            return Ok(false);
+        };
+        let mut policies = self.all_entries()?.objects.policies;
+        let Some(keys) = policies.get_mut(index).and_then(keys_of) else {
+            return Ok(false);
+        };
+        let known_count = keys
+            .keys()
+            .filter(|key| is_policy_key(key.as_bytes()))
+            .count();
+        Ok((1..keys.len()).contains(&known_count)
+            && !self.reduced_indexes().any(|other| other == index))
+    }
+
+    /// Whether the failed entry is a policy that keeps messages, or could hide another one.
+    fn may_lose_messages(&self, error: &ImportError) -> Result<bool, ImportError> {
+        let Some(EntryLocation("policies", index)) = error.entry else {
+            return Ok(false);
+        };
+        let mut policies = self.all_entries()?.objects.policies;
+        let vhost = policies.get(index).map(|policy| policy.vhost.clone());
+        let is_in_vhost = |policy: &&Policy| Some(&policy.vhost) == vhost.as_ref();
+        let has_others = policies.iter().filter(is_in_vhost).count() > 1;
+        let keys = policies.get_mut(index).and_then(keys_of);
+        let keeps_messages =
+            keys.is_some_and(|keys| KEEPING_KEYS.iter().any(|key| keys.contains_key(*key)));
+        Ok(has_others || keeps_messages)
+    }
+
+    fn reduced_indexes(&self) -> impl Iterator<Item = usize> {
+        let locations = self.reduced.iter().filter_map(|error| error.entry);
+        locations.map(|location| location.1)
     }
 
     /// If a binding has failed for an object that was left out, returns that object's other bindings.
@@ -137,6 +198,11 @@ impl ConfiguredDefinitions {
 
     fn usable_entries(&self) -> Result<DefinitionsFile, ImportError> {
         let mut combined = self.all_entries()?;
+        for index in self.reduced_indexes() {
+            if let Some(keys) = combined.objects.policies.get_mut(index).and_then(keys_of) {
+                keys.retain(|key, _| is_policy_key(key.as_bytes()));
+            }
+        }
         let mut locations: Vec<_> = self.skipped_locations().collect();
         locations.sort_unstable_by_key(|EntryLocation(_, index)| std::cmp::Reverse(*index));
         for location in locations {
@@ -144,7 +210,11 @@ impl ConfiguredDefinitions {
         }
         // The hash is committed together with the import. An incomplete import is repeated.
         if let Some(digest) = &self.digest {
-            let value = if self.skipped.is_empty() { digest } else { "" };
+            let value = if self.skipped.is_empty() && self.reduced.is_empty() {
+                digest
+            } else {
+                ""
+            };
             let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": value}]});
             combined.append(syntax::read(entry.to_string().as_bytes())?);
         }
@@ -230,4 +300,8 @@ impl ConfiguredDefinitions {
         let failed = self.skipped.iter().filter_map(|error| error.entry);
         failed.chain(self.dependent_bindings.iter().copied())
     }
+}
+
+fn keys_of(policy: &mut Policy) -> Option<&mut serde_json::Map<String, serde_json::Value>> {
+    policy.parts.definition.as_mut()?.as_object_mut()
 }

@@ -98,5 +98,6 @@ fn import_setting(
         "the definitions setting was not imported; fix the file and import it",
         &[("why", &reason)],
     );
+    node.unapplied_configuration.lock().definitions_error = Some(reason);
     Ok(())
 }

@@ -14,6 +14,7 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
     let findings = [
         missing_cluster_finding(node),
         definitions_finding(&unapplied.skipped_definitions),
+        unapplied.definitions_error.as_deref().map(import_finding),
         password_file_finding(node.users.table().unusable_hash_count()),
         unapplied.reload_error.as_deref().map(reload_finding),
     ];
@@ -33,8 +34,8 @@ fn missing_cluster_finding(node: &Node) -> Option<Finding> {
     );
     let fix = "RabbitMQ's `cluster_formation` keys do not form a cluster. On every node, set \
                `MENZIL_CLUSTER=THIS_HOST:25672`, `MENZIL_CLUSTER_PEERS=HOST1:25672,HOST2:25672,…` and \
-               the same `MENZIL_CLUSTER_SECRET`. Run `menzil cluster init` on the stopped node whose \
-               data you keep, and give the others empty data directories. For a single node, set \
+               the same `MENZIL_CLUSTER_SECRET`. Run `menzil cluster init --cluster THIS_HOST:25672` on the stopped \
+               node whose data you keep, and give the others empty data directories. For a single node, set \
                `MENZIL_CLUSTER_SIZE_HINT=1`.";
     let finding = Finding::new(Kind::NotApplied, "cluster_peers", text, fix.to_owned());
     Some(finding.serious_if(true))
@@ -58,6 +59,14 @@ fn definitions_finding(skipped: &[String]) -> Option<Finding> {
         text,
         fix.to_owned(),
     ))
+}
+
+fn import_finding(reason: &str) -> Finding {
+    let text = format!(
+        "This node has imported none of its definitions, so the previous users and permissions still apply: {reason}."
+    );
+    let fix = "Correct the file, and restart the node.";
+    Finding::new(Kind::NotApplied, "definitions", text, fix.to_owned()).serious_if(true)
 }
 
 fn password_file_finding(count: usize) -> Option<Finding> {

@@ -6,11 +6,12 @@ const PREFIX: &str = "MENZIL_";
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 8] = [
+const NOT_SETTINGS: [&str; 9] = [
     "MENZIL_COMMIT",
     "MENZIL_FROM_URL",
     "MENZIL_CONTROL",
     "MENZIL_CONFIG",
+    "MENZIL_COPIED_FILES",
     "MENZIL_DEFAULTS",
     "MENZIL_READY_LINE",
     "MENZIL_URL",

@@ -66,7 +66,7 @@ impl ListenerConfigs {
     }
 
     /// Loads new settings for the listeners in `names`. Any other was moved or removed. It may stay
-    /// open until a restart, so it keeps its old configuration.
+    /// open until a restart, so it keeps its old options, and its old files if they are gone.
     pub(super) fn reload(
         &self,
         settings: &Settings,
@@ -77,10 +77,9 @@ impl ListenerConfigs {
             configs.add(name, settings.tls_options(new_name)?)?;
         }
         for (name, old) in &self.0 {
-            configs
-                .0
-                .entry(name.clone())
-                .or_insert_with(|| Arc::clone(old));
+            if !names.contains_key(name) && configs.add(name, old.options.clone()).is_err() {
+                configs.0.insert(name.clone(), Arc::clone(old));
+            }
         }
         Ok(configs)
     }

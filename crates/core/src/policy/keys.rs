@@ -206,6 +206,12 @@ pub fn check_policy_level(
     feature_level::check(keys.map(|key| (key.name, key.feature_level)), cluster_level)
 }
 
+/// Whether a policy can have a key of this name.
+#[doc(hidden)]
+pub fn is_policy_key(name: &[u8]) -> bool {
+    PolicyKey::find_by_name(name).is_some()
+}
+
 pub(super) fn is_federation_key(key: &[u8]) -> bool {
     key.starts_with(b"federation-upstream")
 }

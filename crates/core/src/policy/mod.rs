@@ -30,7 +30,7 @@ use crate::api::{Warning, Warnings};
 pub use check::PolicyRequest;
 pub use error::PolicyError;
 pub(crate) use keys::PolicyKey;
-pub use keys::check_policy_level;
+pub use keys::{check_policy_level, is_policy_key};
 pub use reach::Reach;
 pub(crate) use settings::{
     argument_name_for_key, effective_queue_settings, queue_settings_with_warnings,

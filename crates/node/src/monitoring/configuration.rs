@@ -7,4 +7,6 @@ pub struct UnappliedConfiguration {
     pub skipped_definitions: Vec<String>,
     /// Why the last reload has failed, if it has.
     pub reload_error: Option<String>,
+    /// Why a cluster member has imported none of its definitions.
+    pub definitions_error: Option<String>,
 }

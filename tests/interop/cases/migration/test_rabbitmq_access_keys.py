@@ -280,7 +280,6 @@ def test_keys_of_amqp_1_shovels_and_stomp_become_settings(here):
     ("default_permissions.raed = ^x", "unknown key"),
     ("default_limits.vhosts.1.max_queue = 1", "unknown key"),
     ("default_policies.operator.a.max_lenght = 1", "unknown key"),
-    ("queue_types.quorom.enabled = false", "unknown key"),
     ("stomp.defualt_user = app", "unknown key"),
     ("management.path_prefix = /api", "hide the API"),
 ])

@@ -131,6 +131,16 @@ def test_a_session_keeps_its_messages_and_its_rules_when_the_listeners_get_diffe
         assert resume(first, client_id, "ada", present=True).payloads(1) == [b"t/public"]
 
 
+@pytest.mark.parametrize("line", ["acl_file {at}/acl", "clientid_prefixes own-"])
+def test_a_listener_that_waits_for_its_new_address_keeps_its_rules(node, ports, tmp_path, line):
+    (tmp_path / "acl").write_text("topic read public\n")
+    start = f"allow_anonymous true\nlistener 1883 {HOST}\n"
+    server = node(f"{line.format(at=tmp_path)}\n{start}listener {ports[0]} {HOST}\n")
+    assert "would lose its users or rules" in server.reload(f"{start}listener {ports[1]} {HOST}\n")
+    is_restricted = connect(ports[0], "own-1").subscribe(("secret", 0)) == [NOT_AUTHORIZED]
+    assert is_restricted or not is_admitted(ports[0])
+
+
 def test_new_connections_get_the_reloaded_limits(node, ports):
     server = node(listener(ports[0], True))
     assert "restart" not in server.reload(listener(ports[0], True) + "allow_zero_length_clientid false\n")

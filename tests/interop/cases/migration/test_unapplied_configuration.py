@@ -19,6 +19,10 @@ def queue(name, **arguments):
     return {"vhost": "/", "name": name, "durable": True, "arguments": arguments}
 
 
+def policy(name, definition, priority=0):
+    return {"vhost": "/", "name": name, "pattern": "", "priority": priority, "definition": definition}
+
+
 @clears("not_applied")
 def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path):
     file = tmp_path / "definitions.json"
@@ -54,12 +58,35 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
      "topic_permissions": [{"user": "ada", "vhost": "/", "exchange": "amq.topic", "write": "(", "read": ""}]},
     {"parameters": [{"vhost": "/", "component": "vhost-limits", "name": "limits",
                      "value": {"max-connections": 0, "max-foo": 1}}]},
-], ids=["password", "permission", "topic permission", "limit"])
+    {"policies": [policy("orders", {"max-length": 100}, priority=1.5), policy("default", {"max-length": 2})]},
+    {"policies": [policy("orders", {"dead-letter-exchange": "dlx", "max-length": -1})]},
+], ids=["password", "permission", "topic permission", "limit", "higher policy", "dead letters"])
 def test_an_unusable_restriction_stops_the_start(tmp_path, content):
     (tmp_path / "file.json").write_text(json.dumps(content))
     error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json",
                    code=1)
     assert f"{list(content)[-1]}[0]" in error and not (tmp_path / "data").exists()
+
+
+def test_a_policy_applies_without_its_unknown_keys(node, tmp_path):
+    kept = {"max-length": 100, "ha-mode": "all", "federation-upstream-set": "all"}
+    policies = [policy("default", {"max-length": 2}), policy("orders", kept | {"shards-per-node": 2}, priority=1)]
+    (tmp_path / "file.json").write_text(json.dumps({"policies": policies, "queues": [queue("q")]}))
+    server = node(definitions=tmp_path / "file.json")
+    assert "shards-per-node" in unapplied(server)["definitions"]["text"]
+    assert server.api().get("queues/%2F/q")["effective_policy_definition"] == kept
+
+
+def test_hundreds_of_queues_may_differ_from_their_definitions(node, tmp_path):
+    def write(ttl):
+        queues = [queue(str(number), **{"x-message-ttl": ttl}) for number in range(210)]
+        (tmp_path / "file.json").write_text(json.dumps({"queues": queues}))
+
+    write(60_000)
+    server = node(definitions=tmp_path / "file.json")
+    write(90_000)
+    server.crash()
+    assert "left out 210 items" in unapplied(server)["definitions"]["text"]
 
 
 def test_the_bindings_of_an_unusable_exchange_count_as_one_entry(node, tmp_path):

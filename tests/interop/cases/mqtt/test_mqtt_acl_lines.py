@@ -56,13 +56,17 @@ def test_a_line_that_would_be_misread_is_refused_and_changes_nothing(files, tmp_
         (tmp_path / "acl").write_text(f"user ada\ntopic #\n{line}\n")
         said = menzil.reload()
         assert "not reloaded" in said and "acl:3: " in said and advice in said, said
-    (tmp_path / "acl").write_text("user ada\ntopic #\n")
-    for line, advice in ((f":{HASH}", "USER:HASH"), (f"a:b:{HASH}", "USER:HASH"),
-                         ("bob:", "USER:HASH"), (f"bob:{HASH}\u00a0", "U+00A0"), (f"{'b' * 256}:{HASH}", "255 bytes")):
-        (tmp_path / "passwords").write_text(f"ada:{HASH}\n{line}\n")
-        said = menzil.reload()
-        assert "not reloaded" in said and "passwords:2: " in said and advice in said and HASH not in said, said
     assert writable(menzil, ["a", "b"]) == ["a"]
+
+
+def test_an_unusable_password_line_is_named_and_the_others_apply(files, tmp_path):
+    menzil = files("user ada\ntopic a\n")
+    for line, advice in ((f":{HASH}", "255 bytes"), (f"a:b:{HASH}", "USER:HASH"), (f"j\udcf6rg:{HASH}", "UTF-8"),
+                         ("bob:", "USER:HASH"), (f"bob:{HASH}\u00a0", "U+00A0"), (f"{'b' * 256}:{HASH}", "255 bytes")):
+        (tmp_path / "passwords").write_text(f"ada:{HASH}\n{line}\n", errors="surrogateescape")
+        said = menzil.reload()
+        assert "not reloaded" not in said and "line=2" in said and advice in said and HASH not in said, said
+        assert writable(menzil, ["a", "b"]) == ["a"]
 
 
 @pytest.mark.parametrize("line, advice, allowed", [

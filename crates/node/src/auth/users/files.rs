@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_base::config::Settings;
 use menzil_base::dynamic_security::DynamicSecurity;
-use menzil_base::lines::{LineLocation, find_invisible_character, read_lines};
+use menzil_base::lines::{LineLocation, find_invisible_character, read_decoded_lines};
 use menzil_base::password::MosquittoHash;
 use menzil_model::Name;
 
@@ -67,10 +67,16 @@ pub(super) fn read(
     listener: &Settings,
 ) -> Result<BTreeMap<Vec<u8>, FileLogin>, String> {
     let mut logins = BTreeMap::new();
-    read_lines(
+    read_decoded_lines(
         "mqtt_password_file",
         &listener.mqtt_password_file,
-        |line, location| add_line(line, location, node_settings, &mut logins),
+        |line, location| match line {
+            Ok(line) => add_line(line, location, node_settings, &mut logins),
+            Err(reason) => {
+                location.warn("the line is ignored", &[("why", &reason)]);
+                Ok(())
+            }
+        },
     )?;
     let path = &listener.mqtt_dynamic_security_file;
     for (name, client) in DynamicSecurity::read(path)?.unwrap_or_default().clients {

@@ -41,8 +41,7 @@ const PROTECTIONS: [&str; 4] = [
     "definitions",
 ];
 
-/// The keys that name a file which must exist when the server starts.
-const FILE_KEYS: [&str; 2] = ["management.load_definitions", "motd_file"];
+const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
 
 const NO_KEY: &str = "rabbitmq.conf has no key for this value; use Menzil's settings for it";
 
@@ -73,7 +72,11 @@ pub(super) fn read_files(
         parse_applications(config, text)?;
         read_file(config, text, environment, entries, out)?;
     }
-    let classic = (!config.exists()).then(|| config.with_extension("config"));
+    // RabbitMQ looks for both files, unless it is given the full name of one.
+    let looks_for_both = environment.get("RABBITMQ_CONFIG_FILE").is_some_and(|name| {
+        Path::new(name) == config.with_extension("") || config == Path::new(DEFAULT_FILE)
+    });
+    let classic = (looks_for_both || !config.exists()).then(|| config.with_extension("config"));
     let advanced = environment
         .get("RABBITMQ_ADVANCED_CONFIG_FILE")
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
@@ -197,7 +200,8 @@ fn apply(
 impl ApplicationOption<'_> {
     fn is_protection(&self) -> bool {
         let mut items = self.value.as_list().into_iter().flatten();
-        (self.prefix.is_empty() && PROTECTIONS.contains(&self.source.key.as_str()))
+        (matches!(self.prefix.as_str(), "" | "management.")
+            && PROTECTIONS.contains(&self.source.key.as_str()))
             || items.any(|item| matches!(item.as_property(), Some(("ip", _))))
     }
 
@@ -231,7 +235,7 @@ impl ApplicationOption<'_> {
     fn try_on(&self, entries: &Entries) -> Result<Entries, String> {
         let mut changed = entries.clone();
         for entry in self.replace_entries(&mut changed).ok_or(NO_KEY)? {
-            if FILE_KEYS.contains(&entry.key.as_str()) && !Path::new(&entry.path()).exists() {
+            if entry.key == "motd_file" && !Path::new(&entry.path()).exists() {
                 return Err(format!("{} does not exist", entry.value));
             }
         }

@@ -73,7 +73,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["web_mqtt.num_acceptors.", "stream.num_acceptors.", "stream.tcp_listen_options",
        "stomp.num_acceptors.", "stomp.tcp_listen_options", "web_stomp.num_acceptors."],
      "Menzil chooses its own socket options"),
-    (&["tracing.", "event_exchange."], "Menzil does not have this option"),
+    (&["tracing.", "event_exchange.", "track_auth_attempt_source"], "Menzil does not have this option"),
     (&["default_policies.", "default_limits.", "runtime_parameters.", "queue_types.", "exchange_types.",
        "management.cors.", "management.headers."],
      "Menzil does not know this key; check its spelling"),
@@ -98,7 +98,7 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["certfile", "keyfile", "password", "versions", "ciphers", "crl_check", "crl_sources"],
      "no listener uses it; connections to backends use TLS 1.2 or 1.3"),
     (&["client_renegotiation", "secure_renegotiate", "honor_cipher_order", "honor_ecc_order",
-       "reuse_sessions", "dh", "dhfile", "log_alert", "log_level", "bypass_pem_cache"],
+       "reuse_sessions", "dh", "dhfile", "eccs", "log_alert", "log_level", "bypass_pem_cache"],
      "Menzil does not have this TLS option"),
     (&["backlog", "compress", "idle_timeout", "inactivity_timeout", "request_timeout",
        "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout", "connect_timeout",
@@ -218,7 +218,12 @@ fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
 /// The translated key of which `key` appears to be a misspelling.
 fn intended_key(key: &str) -> Option<String> {
     // Misspellings of these names are also detected in the last part of any key.
-    const ENDINGS: [&str; 3] = ["allow_anonymous", "load_definitions", "disable_basic_auth"];
+    const ENDINGS: [&str; 4] = [
+        "allow_anonymous",
+        "default_user",
+        "load_definitions",
+        "disable_basic_auth",
+    ];
     let is_misspelling = |intended: &str, text: &str| {
         let is_prefix = text.starts_with(intended) || intended.starts_with(text);
         // One typing error is allowed, and another for every 12 characters.

@@ -57,6 +57,13 @@ fn terms_apply_as_their_keys() {
          ssl_options.ciphers.1 = TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
     );
     assert_equivalent(
+        r#"[{rabbit, [{default_user_tags, []}, {load_definitions, none}, {track_auth_attempt_source, true},
+                      {ssl_listeners, [5671]}, {ssl_options, [{certfile, "/c"}, {keyfile, "/k"}, {eccs, [secp384r1]},
+                      {ciphers, [#{key_exchange => ecdhe_rsa, cipher => aes_128_gcm, mac => aead, prf => sha256}]}]}]}]."#,
+        "default_user_tags.administrator = false\nlisteners.ssl.1 = 5671\nssl_options.certfile = /c\n\
+         ssl_options.keyfile = /k\nssl_options.ciphers.1 = TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+    );
+    assert_equivalent(
         r#"[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]},
             {rabbitmq_auth_backend_ldap, [{servers, ["ldap1"]}, {user_dn_pattern, "cn=${username},o=x"}]}]."#,
         "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\nauth_ldap.servers.1 = ldap1\n\
@@ -105,8 +112,8 @@ fn a_file_without_restrictions_never_stops_the_start() {
             "2: the file has no effect",
         ),
         (
-            "[{rabbitmq_management, [{load_definitions, \"/missing\"}]}].",
-            "1: load_definitions has no effect",
+            "[{rabbit, [{motd_file, \"/missing\"}]}].",
+            "1: motd_file has no effect",
         ),
     ] {
         let files = [
@@ -131,6 +138,8 @@ fn a_restriction_that_cannot_apply_stops_the_start() {
         "[{rabbit, [{tcp_listeners, [{\"nowhere\", 1}]}]}].",
         "[{rabbit, [{default_pass, <<\"x\">>},]}].",
         "[{rabbit, [{loopback_users, []}, {default_pass, {encrypted, <<\"x\">>}}]}].",
+        "[{rabbit, [{auth_backends, []}]}].",
+        "[{rabbit, [{auth_mechanisms, []}]}].",
         "[{rabbit, [{default_permissions, [<<\"a\">>]}]}].",
         "[{rabbitmq_management, [{tcp_config, [{ip, \"::1\"}, {odd, {1, 2, 3}}]}]}].",
         "[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]}]}, \

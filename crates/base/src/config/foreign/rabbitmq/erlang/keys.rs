@@ -82,6 +82,12 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         _ if is_listeners && term.as_list()?.is_empty() => Some(single(key, "none")),
         _ if is_listeners => each_item(key, term, |key, item| Some(single(key, &listener(item)?))),
         "loopback_users" if term.as_list()?.is_empty() => Some(single(key, "none")),
+        "default_user_tags" if term.as_list()?.is_empty() => {
+            Some(single(&format!("{key}.administrator"), "false"))
+        }
+        // Without any entry, the defaults would apply.
+        "auth_backends" | "auth_mechanisms" if term.as_list()?.is_empty() => None,
+        "load_definitions" if term.as_scalar() == Some("none") => Some(Vec::new()),
         "loopback_users" | "default_user_tags" => {
             let flag = |item: &Term| Some((format!("{key}.{}", item.as_scalar()?), "true".into()));
             term.as_list()?.iter().map(flag).collect()
@@ -96,6 +102,10 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         "disk_free_limit" => watermark(key, "absolute", term),
         "ciphers" if term.as_scalar().is_none() => {
             each_item(key, term, |key, item| Some(single(key, &cipher(item)?)))
+        }
+        // The interval of the trust store, such as `{seconds, 30}`.
+        "refresh_interval" => {
+            convert_plain(key, term.as_property().map_or(term, |(_, count)| count))
         }
         "ip" => Some(single(key, &host(term)?)),
         // The second item of `{Nodes, disc}` is the type of the node.
@@ -164,10 +174,16 @@ fn watermark(key: &str, default_kind: &str, term: &Term) -> Option<Pairs> {
     Some(single(&format!("{key}.{kind}"), amount.as_scalar()?))
 }
 
-/// Converts a name, or a tuple such as `{ecdhe_rsa, aes_256_gcm, aead, sha384}` to its IANA name.
+/// Converts a name, a map, or a tuple such as `{ecdhe_rsa, aes_256_gcm, aead, sha384}` to its IANA name.
 fn cipher(term: &Term) -> Option<String> {
-    let Some([exchange, cipher, .., hash]) = term.as_tuple() else {
-        return term.as_scalar().map(str::to_owned);
+    let field = |key: &str| {
+        let mut properties = term.as_list()?.iter().filter_map(Term::as_property);
+        properties.find_map(|(name, value)| (name == key).then_some(value))
+    };
+    let [exchange, cipher, hash] = match term.as_tuple() {
+        Some([exchange, cipher, .., hash]) => [exchange, cipher, hash],
+        _ if term.as_list().is_some() => [field("key_exchange")?, field("cipher")?, field("prf")?],
+        _ => return term.as_scalar().map(str::to_owned),
     };
     let [exchange, cipher, hash] = [exchange, cipher, hash].map(Term::as_scalar);
     Some(format!("TLS_{}_WITH_{}_{}", exchange?, cipher?, hash?).to_ascii_uppercase())
