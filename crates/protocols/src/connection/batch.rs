@@ -16,6 +16,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::{Batch, FlushList};
+use menzil_node::resources::monitor::watermarks::measure_disk_now;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// The time that [`release_worker`] allows another thread to start.
@@ -181,7 +182,7 @@ impl<'a> LazyBatch<'a> {
     #[cold]
     pub(crate) fn find_commit_block(&mut self, channel: ChannelKey) -> Option<BlockReason> {
         let (batch, _) = self.lock()?;
-        let block = batch.find_commit_block(channel)?;
+        let block = batch.find_commit_block(channel, measure_disk_now)?;
         let may_pass = batch.try_pass_block(channel.connection, &block, None);
         (!may_pass).then(|| self.reason_for_user(block))
     }

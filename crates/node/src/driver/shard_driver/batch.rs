@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use menzil_cluster::Barrier;
 use menzil_core::{
     ChannelKey, Command, Definition, PendingPublish, PublishBlock, PublishRef, Refusal,
-    ReplayError, Shard, TopicPublish,
+    ReplayError, Shard, Stage, TopicPublish,
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Name, Sequence};
@@ -21,7 +21,6 @@ use crate::driver::Node;
 use crate::driver::connection::{ConnectionHandle, OutboundGuard};
 use crate::driver::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use crate::monitoring::meters::histogram::BYTES;
-use crate::resources::monitor::watermarks::measure_disk_now;
 use crate::storage::commit_log::ShardLog;
 
 /// A shard locked for a batch of commands. Dropping it unlocks the shard; the caller then flushes
@@ -127,11 +126,16 @@ impl Batch<'_> {
             .set_waiting(self.now_ms, connection, is_waiting);
     }
 
-    /// Returns the block that the commit of a channel's transaction meets.
-    pub fn find_commit_block(&mut self, channel: ChannelKey) -> Option<PublishBlock> {
+    /// Returns the block that the commit of a channel's transaction meets; see
+    /// [`Shard::find_commit_block`].
+    pub fn find_commit_block(
+        &mut self,
+        channel: ChannelKey,
+        measure_disk: fn(&Node) -> (Stage, u64),
+    ) -> Option<PublishBlock> {
         let measure_disk = || {
             self.driver.blocks.request_review();
-            measure_disk_now(self.node)
+            measure_disk(self.node)
         };
         self.state.shard.find_commit_block(channel, measure_disk)
     }

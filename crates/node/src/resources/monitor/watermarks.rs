@@ -142,7 +142,8 @@ fn disk_stage(node: &Node, free_bytes: Option<u64>, limit: u64, previous: Stage)
 
 /// Measures this node's disk now, for a writer that can use much space between two readings. Returns
 /// the stage, and the space before the alarm without the journal's next segment.
-pub(crate) fn measure_disk_now(node: &Node) -> (Stage, u64) {
+#[doc(hidden)]
+pub fn measure_disk_now(node: &Node) -> (Stage, u64) {
     let limit = node.alarms.usage().disk_free_limit;
     let free_bytes = node.journal.free_bytes();
     let kept_bytes = limit.saturating_add(node.settings.segment_bytes.0);
