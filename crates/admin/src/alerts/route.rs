@@ -77,6 +77,8 @@ impl Route {
                 }
             }
         }
+        // A member may have joined since the last comparison.
+        self.ask_unknown_members(node).await;
         // A receiver that has answered is not asked again through another member.
         let mut refusing = Vec::new();
         for (member, url) in self.relays(node) {
@@ -140,6 +142,20 @@ impl Route {
             .collect()
     }
 
+    async fn ask_unknown_members(&self, node: &Node) {
+        let Some(cluster) = &node.cluster else {
+            return;
+        };
+        let mut unknown = self.unknown_members(node);
+        unknown.retain(|id| cluster.view().live_nodes.contains(id));
+        let own = setting(node);
+        let request = cluster.query_nodes(&unknown, SETTING_SERVICE, &own, ANSWER_TIMEOUT);
+        for (id, answer) in node.until_stopped(request).await.unwrap_or_default() {
+            // A member that has restarted meanwhile has already sent a newer value.
+            self.answers.lock().entry(id).or_insert(answer);
+        }
+    }
+
     /// Learns which members have `alert_url`, until the server stops.
     pub(super) async fn compare_loop(&self, node: &Arc<Node>, doctor: &Doctor) {
         let Some(cluster) = &node.cluster else {
@@ -148,13 +164,7 @@ impl Route {
         self.register_services(node, cluster);
         let own = setting(node);
         loop {
-            let mut unknown = self.unknown_members(node);
-            unknown.retain(|id| cluster.view().live_nodes.contains(id));
-            let request = cluster.query_nodes(&unknown, SETTING_SERVICE, &own, ANSWER_TIMEOUT);
-            for (id, answer) in node.until_stopped(request).await.unwrap_or_default() {
-                // A member that has restarted meanwhile has already sent a newer value.
-                self.answers.lock().entry(id).or_insert(answer);
-            }
+            self.ask_unknown_members(node).await;
             if own.is_some() {
                 let mut members = self.members(node);
                 members.retain(|(_, answer)| answer.as_ref().is_some_and(|other| *other != own));
