@@ -24,13 +24,15 @@ pub(crate) struct Applied {
     settings: Settings,
     /// The listeners by their names at the start. It is empty before the first reload.
     listeners: BTreeMap<String, Listener>,
+    file_at_start: FileKind,
 }
 
 impl Applied {
-    pub(crate) fn at_start(settings: &Settings) -> Self {
+    pub(crate) fn at_start(settings: &Settings, sources: &Sources) -> Self {
         Self {
             settings: settings.clone(),
             listeners: BTreeMap::new(),
+            file_at_start: sources.file_kind(),
         }
     }
 
@@ -156,12 +158,16 @@ async fn try_reload(
     if trial::is_active() {
         crate::trial::restrict(&mut settings);
     }
-    let file = sources.file_kind();
+    let file = match sources.file_kind() {
+        // Menzil's own file is empty once its last setting is removed.
+        FileKind::Empty if applied.file_at_start != FileKind::Mosquitto => FileKind::Other,
+        kind => kind,
+    };
     let reloaded = settings.listeners()?;
     let running: Vec<_> = serving.listeners().collect();
     let successions = successors::match_listeners(&running, &reloaded);
     applied.check_scopes(&settings, &successions)?;
-    // An empty file is usually the result of a failed template.
+    // An empty mosquitto.conf is usually the result of a failed template.
     if file == FileKind::Empty || successions.iter().any(Succession::is_outdated) {
         applied.keep_login_limits(&mut settings);
     }
@@ -184,10 +190,8 @@ async fn try_reload(
             service.reload(listener, rules.clone());
         }
     }
-    *applied = Applied {
-        settings,
-        listeners,
-    };
+    applied.settings = settings;
+    applied.listeners = listeners;
 
     node.topic_rules.lock().clone_from(&rules);
     for connection in node.connections.lock().values() {

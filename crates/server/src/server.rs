@@ -355,7 +355,7 @@ async fn serve_clients(
     ready(&listening);
     systemd::notify("READY=1");
 
-    let mut applied = Applied::at_start(&node.settings);
+    let mut applied = Applied::at_start(&node.settings, sources);
     let signal = loop {
         let waiting = tokio::select! {
             request = signals.next() => match request {

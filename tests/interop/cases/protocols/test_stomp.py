@@ -267,12 +267,20 @@ def test_a_failed_connect_closes_the_connection(menzil, data, cause):
 
 def test_an_invalid_header_leaves_the_connection_open(stomp):
     client = stomp()
-    for headers in ({"priority": "256"}, {"type": "x" * 256}, {"message_id": "1"}, {"x_max_length": "many"},
+    for headers in ({"priority": "high"}, {"type": "x" * 256}, {"message_id": "1"}, {"x_max_length": "many"},
                     {"persistent": "yes"}):
         client.send("SEND", destination=f"invalid-{min(headers)}", receipt="r", **headers)
         error = client.expect("ERROR")
         assert (error["message"], error["receipt-id"]) == ("Invalid header", "r")
         assert min(headers).replace("_", "-").encode() in error.body
+
+
+def test_a_priority_above_255_is_the_highest(stomp):
+    client = stomp()
+    client.send("SEND", destination="/queue/highest-priority", receipt="r", priority="300")
+    client.expect("RECEIPT")
+    client.send("SUBSCRIBE", destination="/queue/highest-priority", id="1")
+    assert client.expect("MESSAGE")["priority"] == "255"
 
 
 def test_heart_beats_are_sent_and_expected(menzil):
