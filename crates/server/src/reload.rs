@@ -161,7 +161,7 @@ async fn try_reload(
     let file = match sources.file_kind() {
         // Menzil's own file is empty once its last setting is removed.
         FileKind::Empty if applied.file_at_start != FileKind::Mosquitto => FileKind::Other,
-        kind => kind,
+        kind @ (FileKind::Empty | FileKind::Mosquitto | FileKind::Other) => kind,
     };
     let reloaded = settings.listeners()?;
     let running: Vec<_> = serving.listeners().collect();

@@ -14,7 +14,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use serde::Deserialize;
 
-use super::{Settings, State, readings};
+use super::{State, readings};
 use crate::document::Row;
 use crate::document::description::device_time;
 
@@ -97,11 +97,6 @@ enum Step {
 }
 
 impl Clocks {
-    /// Whether the document's time is far enough from its arrival to be examined.
-    pub fn examines(row: &Row) -> bool {
-        examined_time(row).is_some()
-    }
-
     /// Examines new documents in the order of their arrival, and marks those that get no rollups.
     pub fn mark(&mut self, rows: &mut Cow<'_, [Row]>, state: &State, space: &mut RollupSpace) {
         if state.details.scattered_after.is_none() {
@@ -266,13 +261,6 @@ pub(super) fn is_marked(row: &Row, state: &State) -> bool {
 }
 
 impl State {
-    /// Returns a state with which [`Clocks::mark`] reads documents before the series exist.
-    pub fn for_marking(settings: &Settings) -> Self {
-        let mut state = Self::default();
-        state.configure(settings);
-        state
-    }
-
     /// Returns some of the devices whose marked documents were not counted.
     pub fn scattered_devices(&self) -> impl Iterator<Item = &String> {
         self.details.scattered_devices.iter()

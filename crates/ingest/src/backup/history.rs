@@ -21,7 +21,7 @@ use crate::series::budget::updates_within;
 
 /// Counting may take the free disk space divided by this. The other collections and the restored
 /// server's `disk_free_limit` need the rest.
-pub(super) const FREE_SPACE_DIVISOR: u64 = 16;
+const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// What the backup's journal says about the writer of one collection.
 #[derive(Default)]

@@ -6,29 +6,27 @@
 //! lacks. A backlog is the queue in the journal through which messages reach a collection. The
 //! inventory lists the SQLite files that must exist, so that the server notices a lost file.
 
-use std::borrow::Cow;
 use std::path::Path;
 use std::{fs, io};
 
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
 use menzil_documents::series::correction::Correction;
-use menzil_documents::series::{Clocks, Repeats, Rewind, RollupSpace, Series, Settings, State};
+use menzil_documents::series::{Repeats, Rewind, Series, Settings};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
-use menzil_journal::{Disk as _, OsDisk};
+use menzil_journal::OsDisk;
 use menzil_model::{CollectionName, Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::metadata::changes;
 
 use super::backlogs::{Backlog, BacklogId, Backlogs};
 use super::frame::{Frame, Snapshot};
-use super::history::{FREE_SPACE_DIVISOR, History};
+use super::history::History;
 use super::receiver::{create_directory, create_private_file, sync_directory};
 use super::saved::Saved;
 use super::staging::StagingDatabase;
 use crate::rules::{Entry, Rules};
-use crate::series::budget::DEVICE_SHARE_BYTES_MIN;
 use crate::{identity, sqlite_directory};
 
 /// The marker file that exists from a restore until the first start.
@@ -186,7 +184,7 @@ fn restore_collection(
     disk: &OsDisk,
 ) -> Result<Option<&'static str>, Error> {
     let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
-    let mut writer = CollectionWriter::open(sink, name, disk)?;
+    let mut writer = CollectionWriter::open(sink, name)?;
     let snapshot = backlog.snapshot(saved);
     let later = &backlog.after_restore_point;
     if let Some(snapshot) = snapshot {
@@ -273,12 +271,10 @@ struct CollectionWriter<'a> {
     ids: Option<(u64, u64)>,
     /// The recent readings with their settings, while the rules drop repeats.
     repeats: Option<(Settings, Repeats)>,
-    clocks: Clocks,
-    rollup_space: RollupSpace,
 }
 
 impl<'a> CollectionWriter<'a> {
-    fn open(sink: &'a dyn Sink, name: CollectionName, disk: &OsDisk) -> Result<Self, Error> {
+    fn open(sink: &'a dyn Sink, name: CollectionName) -> Result<Self, Error> {
         Ok(Self {
             cursor: sink.open_collection(&name)?,
             sink,
@@ -287,12 +283,6 @@ impl<'a> CollectionWriter<'a> {
             bytes: 0,
             ids: None,
             repeats: None,
-            clocks: Clocks::default(),
-            rollup_space: RollupSpace {
-                // Half of it is left for the rollups of other readings.
-                bytes: disk.free_bytes().unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR / 2,
-                share_bytes: DEVICE_SHARE_BYTES_MIN,
-            },
         })
     }
 
@@ -375,7 +365,6 @@ impl<'a> CollectionWriter<'a> {
                 self.repeats = None;
             }
             let rows = self.mark_repeats(rules, rows, &corrections)?;
-            let rows = self.mark_scattered(rules, rows);
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| {
                 history.add_document(staged.sequence, &row);
@@ -412,19 +401,6 @@ impl<'a> CollectionWriter<'a> {
         let rows = repeats.mark(&rows).into_owned();
         self.repeats = Some((settings, repeats));
         Ok(rows)
-    }
-
-    /// The journal does not say which documents the server has marked, so this decides by the space here.
-    fn mark_scattered(&mut self, rules: &Rules, rows: Vec<Row>) -> Vec<Row> {
-        if !rows.iter().any(Clocks::examines) {
-            return rows;
-        }
-        let mut rows = Cow::Owned(rows);
-        if let Some(settings) = rules.series_settings() {
-            let state = State::for_marking(&settings);
-            self.clocks.mark(&mut rows, &state, &mut self.rollup_space);
-        }
-        rows.into_owned()
     }
 
     /// Adds the time series of a snapshot as they were at the restore point. Returns whether some

@@ -41,7 +41,7 @@ pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
 
 /// The smallest share.
 const SHARE_BYTES_MIN: u64 = 16 << 20;
-pub(crate) const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
+const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
 
 /// A new document pays for this multiple of its size, of which it takes up to half itself. A pause
 /// therefore ends before the documents that wait for retention take more space than it saves.
@@ -79,9 +79,18 @@ impl DiskBudget {
     /// a device gets half of the collection's share.
     pub(super) fn rollup_space(target: &Target<'_>) -> RollupSpace {
         let usable_bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
-        let margin_bytes = disk_throttling_margin(&target.ingest.node);
+        let node = &target.ingest.node;
+        let margin_bytes = disk_throttling_margin(node);
+        // The usable space already leaves a part of that margin.
+        let missing_margin_bytes =
+            margin_bytes.saturating_sub(node.settings.segment_bytes.0 + MARGIN_BYTES);
+        // The collection's share applies as soon as any replica is near its limit.
+        let bytes = match disk_headroom(node, target.shard) {
+            Some(_) => 0,
+            None => usable_bytes.saturating_sub(missing_margin_bytes),
+        };
         RollupSpace {
-            bytes: usable_bytes.saturating_sub(margin_bytes),
+            bytes,
             share_bytes: (margin_bytes / 18).max(DEVICE_SHARE_BYTES_MIN),
         }
     }

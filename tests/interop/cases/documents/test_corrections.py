@@ -138,7 +138,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
     for route, body in [(DELETE, {}), (DELETE, {"topic": None}), (DELETE, {"field": "temp"}), (DELETE, {"topic": ""}),
                         (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
-                        (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"})]:
+                        (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
+                        (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:
         assert api.request("POST", route, body).status == 400, (route, body)
     for user in add_user(api, "reader", ".*"), add_user(api, "owner", "", ".*"):
         assert user.request("POST", DELETE, {"topic": "#", "dry_run": True}).status == 401

@@ -289,20 +289,21 @@ def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space
     assert 0 < counted(own, field="f1") < 600
 
 
-def test_a_restore_does_not_pause_for_the_scattered_times_in_its_journal(short_of_space, tmp_path, until):
-    own = short_of_space
-    set_rule(own, max_documents=100)
-    with following(own, tmp_path / "backup") as follower:
-        send(own, one_each(*scattered(4000, **{f"f{n}": n + 0.5 for n in range(100)}), topic="site/a/broken"))
-        send(own, one_each({"ts": START, "temp": 4}, topic="site/a/good"))
-        until(lambda: counted(own, field="temp") == 1, limit=120)
-        own.stop()
-        assert follower.wait(60) == 0
-    shutil.rmtree(own.data)
-    menzil("restore", tmp_path / "backup", "--data-dir", own.data)
-    own.start()
-    until(lambda: counted(own, field="temp") == 1, limit=60)
-    assert listed(own)["count"] == 100 and counted(own, field="f1") < 1000
+def test_a_restore_leaves_out_no_reading_that_the_server_has_counted(small_disk, tmp_path, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["segment_bytes=1 MiB", "ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own, max_documents=100)
+        fields = {f"f{n}": n + 0.5 for n in range(20)}
+        with following(own, tmp_path / "backup") as follower:
+            send(own, one_each(*({"ts": START - n * HOUR // 4} | fields for n in reversed(range(6000)))))
+            until(lambda: counted(own, field="f1") == 6000, limit=120)
+            own.stop()
+            assert follower.wait(60) == 0
+        shutil.rmtree(own.data)
+        menzil("restore", tmp_path / "backup", "--data-dir", own.data)
+        own.start()
+        until(lambda: counted(own, field="f1") == 6000, limit=60)
 
 
 def test_small_transactions_keep_to_the_budget_too(small_disk, until):

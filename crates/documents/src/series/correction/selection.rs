@@ -116,6 +116,15 @@ impl Selection {
         if self.times().is_empty() {
             return Err(Error::Invalid("to must be later than from".to_owned()));
         }
+        // The marks are not in the journal, so a restore would delete other documents.
+        let filter = self.filter.as_deref().unwrap_or_default();
+        if filter.contains(r#""_scattered_time""#) {
+            return Err(Error::Invalid(
+                "filter: a deletion cannot select by _scattered_time, because a backup does not \
+                 have all of these marks: select by topic, time or another field"
+                    .to_owned(),
+            ));
+        }
         Ok(())
     }
 }
