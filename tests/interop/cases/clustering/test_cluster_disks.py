@@ -58,8 +58,11 @@ def purge(cluster):
     at_leader(cluster, lambda opened: opened.queue_purge("q"))
 
 
-def shorten_log(cluster, node):
-    """Publishes to the queue `filler` until the node has dropped the log that a stopped member needs."""
+def shorten_log(cluster, node, mib_each=None):
+    """Publishes to the queue `filler` until the node has dropped the log that a stopped member needs.
+
+    `mib_each` fixes the amount for each of the three checkpoints, which otherwise depends on the machine's speed.
+    """
     def checkpoints():
         return {one.name for one in node.data.iterdir() if re.fullmatch(r"checkpoint-[1-9]\d*-\d+", one.name)}
 
@@ -68,7 +71,11 @@ def shorten_log(cluster, node):
     until(lambda: not all(one["running"] for one in node.status()["nodes"]), "the member to be missed")
     for _ in range(3):
         earlier = checkpoints()
-        until(lambda old=earlier: publish(cluster, "filler", bodies(1)) or checkpoints() - old, "a checkpoint")
+        if mib_each:
+            publish(cluster, "filler", bodies(mib_each))
+            until(lambda old=earlier: checkpoints() - old, "a checkpoint")
+        else:
+            until(lambda old=earlier: publish(cluster, "filler", bodies(1)) or checkpoints() - old, "a checkpoint")
 
 
 def used_mib(node):
@@ -223,7 +230,8 @@ def test_a_short_absence_near_the_limit_needs_no_snapshot(tmp_path):
         for node in cluster:
             (node.data.parent / "ballast").write_bytes(bytes((300 - 80 - used_mib(node)) * MIB))
         away.kill()
-        shorten_log(cluster, leader)
+        # At this level, the leader keeps one segment of the log for an absent member.
+        shorten_log(cluster, leader, mib_each=4)
         away.start()
         cluster.wait_until_replicated()
         assert "drops its replica" not in leader.log
