@@ -22,8 +22,8 @@ const KEEPING_KEYS: [&str; 3] = ["dead-letter-exchange", "alternate-exchange", "
 
 const CONNECTIONS_LIMIT: &str = "max-connections";
 
-/// Each skipped entry costs one more pass over the files. The start fails once it has skipped this many
-/// entries, and has also read this many bytes.
+/// The files are read again after each entry that is ignored. The start fails once it has ignored this
+/// many entries and has also read this many bytes.
 const SKIPPED_MAX: usize = 200;
 const READ_BYTES_MAX: usize = 512 << 20;
 
