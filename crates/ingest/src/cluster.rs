@@ -101,6 +101,11 @@ impl Leader {
         self.copies.as_ref()?.fetch_attempt()
     }
 
+    /// Returns a guard that keeps this node's file from being replaced.
+    pub(crate) fn prevent_replacement(&self) -> impl Sized + '_ {
+        self.copies.as_ref().map(Copies::prevent_replacement)
+    }
+
     /// Ends the fetch if all collections have been brought up to date, and returns whether it did.
     pub(crate) fn finish_fetch(&self) -> bool {
         if !self.has_opened_all() {

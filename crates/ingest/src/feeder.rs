@@ -144,6 +144,9 @@ impl Feeder {
         let shard = &leader.shard;
         let mut last_attempt = None;
         while !leader.has_ended() && ingest.has_collections(shard) {
+            // A collection that is still recorded as open takes nothing from the other members. So a
+            // new, empty file must be noticed before any collection is opened in it.
+            let same_file = leader.prevent_replacement();
             // A fetch attempt exists while a lost file is being refilled from other nodes.
             let attempt = leader.fetch_attempt();
             if attempt.is_some() && attempt != last_attempt {
@@ -160,6 +163,7 @@ impl Feeder {
 
             let may_write = !ingest.is_being_deleted(&shard.name) && leader.prepare(ingest);
             let has_more = may_write && self.run_round(ingest, shard);
+            drop(same_file);
             if !has_more {
                 self.pause();
             }

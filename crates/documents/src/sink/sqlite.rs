@@ -62,6 +62,9 @@ pub(super) struct Sqlite {
     /// Protects the database file and its write-ahead log. Readers take a shared lock, and deleting
     /// or replacing the files takes the exclusive lock.
     files: RwLock<()>,
+    /// Held while a lost file is replaced, and by work whose transactions must all use one file.
+    /// It is taken before the other locks.
+    replacement: Mutex<()>,
     /// Declared before the writer, which must close last to remove the write-ahead log.
     readers: Pool<Connection>,
     writer: Mutex<Option<Writer>>,
@@ -76,6 +79,7 @@ impl Sqlite {
             is_shrinking: AtomicBool::new(false),
             interruptions: Arc::default(),
             files: RwLock::new(()),
+            replacement: Mutex::new(()),
             readers: Pool::new(),
             writer: Mutex::new(None),
         }

@@ -86,6 +86,7 @@ def test_members_get_silences_and_the_excursions_of_documents_that_they_never_ha
         (leader.data / "collections" / "menzil.sqlite").unlink()
         until(lambda: "fetching its documents" in leader.log)
         assert excursions(ready(cluster), "dead") == silences
+        assert excursions(ready(cluster)) == [["cold/a", at(0), at(10), 12], ["cold/a", at(15), None, 10]]
         cluster.leader().kill()
         assert excursions(ready(cluster), "dead") == silences
         send(cluster.leader(), by_minute("a", [4], first=25))

@@ -165,6 +165,12 @@ impl Copies {
         Some(sqlite.interruptions.load(Ordering::Relaxed))
     }
 
+    /// Returns a guard that keeps a lost or damaged file from being replaced.
+    #[doc(hidden)]
+    pub fn prevent_replacement(&self) -> impl Sized + '_ {
+        self.sqlite().ok().map(|sqlite| sqlite.replacement.lock())
+    }
+
     /// Records that the file is about to lose rows, which it must fetch from other nodes.
     #[doc(hidden)]
     pub fn begin_fetch(&self) -> Result<(), Error> {

@@ -189,6 +189,7 @@ impl CollectionFile {
     /// Quarantines the file of a cluster member, and records that a replacement must be fetched.
     pub fn quarantine_for_refetch(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
+        let _replacement = sqlite.replacement.lock();
         sqlite.while_closed(&|| true, || {
             let quarantined = file::quarantine_path(&sqlite.path, file::REFETCH_QUARANTINE_NUMBER);
             // If a fetch was already under way, keep the file that was quarantined first. It has
