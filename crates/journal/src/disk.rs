@@ -95,8 +95,8 @@ pub trait DiskFile: Send + Sync {
     fn forget(&self, _offset: u64) {}
     /// Writes zeros over the first `length` bytes, allocating them.
     fn zero_fill(&self, length: u64) -> io::Result<()>;
-    /// Allocates `length` bytes of disk space, which read as zeros, for an empty file. Returns the
-    /// number of bytes that had to be written to do so.
+    /// Allocates disk space for the first `length` bytes. New bytes read as zeros, and existing ones
+    /// may be overwritten with zeros. Returns the number of bytes that had to be written.
     fn allocate(&self, length: u64) -> io::Result<u64> {
         self.zero_fill(length).map(|()| length)
     }
@@ -105,7 +105,7 @@ pub trait DiskFile: Send + Sync {
     fn written_end(&self) -> u64 {
         u64::MAX
     }
-    /// Shortens the file to `length`, which must be less than its current length.
+    /// Shortens the file to `length`, which must not exceed its current length.
     fn truncate(&self, length: u64) -> io::Result<()>;
 }
 

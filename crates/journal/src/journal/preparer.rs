@@ -237,7 +237,7 @@ impl<D: Disk> Journal<D> {
         };
         let allocation_guard = lock_mutex(&self.preparer.allocation_lock);
 
-        // Ignore a failure: if there is no space to create a smaller file, the existing one stays.
+        // Ignore a failure: if there is no space to enlarge a file, it stays as it is.
         drop(reserve::ensure_checkpoint_reserve_files(
             self,
             ExcessSpace::Release,

@@ -257,7 +257,7 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
         let bytes = required_bytes.saturating_add(headroom_bytes);
         bytes.checked_next_multiple_of(PAGE).unwrap_or(bytes)
     };
-    // Add headroom, so that the reserve files are not recreated for each new segment while the
+    // Add headroom, so that the reserve files are not enlarged for each new segment while the
     // queues grow. It is optional, so it takes only a small share of the remaining space.
     let free_bytes = journal.free_bytes().unwrap_or(u64::MAX);
     let headroom_bytes_max = free_bytes.saturating_sub(required_bytes) / 16;
@@ -277,16 +277,19 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     Ok(())
 }
 
-/// Ensures that the named file has a length in `accepted`, by creating it with `bytes` if
-/// necessary.
+/// Ensures that the named file has a length in `accepted`, by giving it `bytes` if necessary.
 fn ensure_reserve_file<D: Disk>(
     journal: &Journal<D>,
     name: &str,
     accepted: RangeInclusive<u64>,
     bytes: u64,
 ) -> io::Result<()> {
-    if accepted.contains(&journal.file_length(name)) || bytes == 0 {
+    let length = journal.file_length(name);
+    if accepted.contains(&length) || bytes == 0 {
         return Ok(());
+    }
+    if length > 0 {
+        return resize_reserve_file(journal, name, length, bytes);
     }
     let temporary = temporary_name(name);
     let created = journal.disk.create(&temporary).and_then(|file| {
@@ -298,4 +301,25 @@ fn ensure_reserve_file<D: Disk>(
         drop(journal.disk.remove(&temporary));
     }
     created
+}
+
+/// Changes the length in place. A new file beside the old one would need the space of both, and
+/// could raise the disk alarm.
+fn resize_reserve_file<D: Disk>(
+    journal: &Journal<D>,
+    name: &str,
+    length: u64,
+    new_length: u64,
+) -> io::Result<()> {
+    let file = journal.disk.open(name)?;
+    if new_length < length {
+        file.truncate(new_length)?;
+    } else {
+        // A failed allocation may have taken all free space.
+        let zeroed_bytes = file
+            .allocate(new_length)
+            .inspect_err(|_| drop(file.truncate(length)))?;
+        journal.counters.count_zeroed_bytes(zeroed_bytes);
+    }
+    file.sync_data()
 }

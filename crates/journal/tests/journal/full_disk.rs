@@ -564,6 +564,25 @@ fn checkpoint_growth_is_admitted_only_if_the_reserve_can_grow() {
 }
 
 #[test]
+fn checkpoint_reserves_need_only_the_space_by_which_they_change() {
+    let (disk, journal) = full_disk(with_log_reserve());
+    disk.set_capacity(None);
+    journal.expect_checkpoint_bytes(2 << 10);
+    assert!(journal.grow_checkpoint_reserve(1 << 20));
+
+    disk.set_capacity(Some(disk.used() + (1700 << 10)));
+    assert!(journal.grow_checkpoint_reserve(600 << 10));
+    let used_bytes = disk.used();
+    assert!(!journal.grow_checkpoint_reserve(1 << 20));
+    assert_eq!(disk.used(), used_bytes);
+
+    disk.set_capacity(Some(used_bytes));
+    journal.expect_checkpoint_bytes(200 << 10);
+    journal.trim_spares().unwrap();
+    assert!(disk.used() < used_bytes - (2 << 20));
+}
+
+#[test]
 fn a_start_keeps_the_reserves_after_a_kill_at_any_operation() {
     let (full, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
