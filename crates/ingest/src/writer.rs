@@ -274,7 +274,10 @@ impl Writer {
     fn reconcile(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
         let Target { sink, backlog, .. } = target;
         let sink_cursor = sink.open_collection(&backlog.collection)?;
-        if sink_cursor.sequence < self.last_settled_sequence {
+        let stored = target
+            .shard
+            .inspect(|shard| shard.last_stored_sequence(backlog.id));
+        if sink_cursor.sequence < self.last_settled_sequence.max(stored.0) {
             target.warn(
                 "the collection lacks documents that were stored earlier: its database was \
                  restored, replaced or changed by ingest_url",

@@ -124,14 +124,19 @@ impl Shard {
                 self.forwarded_ids
                     .add_message_ids(origin.index, link, keep, &ids);
             }
-            Fact::Settled { queue, ranges, why } => self.queues.apply_settled_entries(
-                &mut self.monitoring,
-                &self.sessions,
-                &self.settings,
-                queue,
-                &ranges,
-                why,
-            ),
+            Fact::Settled { queue, ranges, why } => {
+                if queue.is_backlog() {
+                    self.ingest.apply_settlement(queue, &ranges, why);
+                }
+                self.queues.apply_settled_entries(
+                    &mut self.monitoring,
+                    &self.sessions,
+                    &self.settings,
+                    queue,
+                    &ranges,
+                    why,
+                );
+            }
             Fact::Delivering { queue, below } => {
                 self.queues
                     .apply_delivery_watermark(origin.index, queue, below);

@@ -55,6 +55,8 @@ pub struct Frozen {
     /// The facts that record which queues are on hold, that is, protected from expiry and
     /// auto-deletion.
     hold_facts: Vec<Fact>,
+    /// The facts that say how far each collection's backlog has been stored.
+    backlog_settlements: Vec<Fact>,
     /// The users who have declared or read each durable queue.
     queue_users: super::clients::lockout::users::QueueUsers,
     /// The MQTT sessions that the broker disconnected. Their disconnect time is not written, so
@@ -140,7 +142,7 @@ impl Frozen {
         let queue_ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
         write_queues(queues, &self.interrupted_sessions, self.page_entries, sink);
         self.queue_users.write_to_checkpoint(sink);
-        for fact in &self.hold_facts {
+        for fact in self.hold_facts.iter().chain(&self.backlog_settlements) {
             sink(fact);
         }
 
@@ -417,6 +419,7 @@ impl Shard {
             audit: self.audit.clone(),
             transiently_bound: self.transiently_bound_exchanges.iter().copied().collect(),
             hold_facts: self.lockout.journaled_holds(),
+            backlog_settlements: self.ingest.last_settlements(),
             queue_users: self.lockout.users.snapshot(),
             interrupted_sessions: self.lockout.interrupted_sessions.clone(),
             policies: self.policies.all().cloned().collect(),

@@ -139,6 +139,8 @@ struct Backlog {
     rules_index: Option<usize>,
     /// The last sequence that was assigned before the shard started.
     recovered: Sequence,
+    /// The last sequence that was settled because the database had it, or 0 if that is unknown.
+    stored: Sequence,
 }
 
 impl DatabaseIngestState {
@@ -174,6 +176,7 @@ impl DatabaseIngestState {
                 collection,
                 rules_index: None,
                 recovered: Sequence(0),
+                stored: Sequence(0),
             };
             self.backlogs.insert(queue.id, backlog);
         }
@@ -181,6 +184,27 @@ impl DatabaseIngestState {
 
     pub(crate) fn unregister_ingest_queue(&mut self, id: QueueId) {
         self.backlogs.remove(&id);
+    }
+
+    /// Notes how far a settlement shows a backlog to be stored.
+    #[cold]
+    pub(crate) fn apply_settlement(&mut self, id: QueueId, ranges: &[Range], why: RemovalReason) {
+        if why == RemovalReason::Acknowledged
+            && let Some(backlog) = self.backlogs.get_mut(&id)
+            && let Some(range) = ranges.last()
+        {
+            backlog.stored = backlog.stored.max(range.last);
+        }
+    }
+
+    /// Returns the last settlement of each backlog, for a checkpoint. There it removes no entry, so
+    /// earlier releases ignore it.
+    pub(crate) fn last_settlements(&self) -> Vec<Fact> {
+        self.backlogs
+            .iter()
+            .filter(|(_, backlog)| backlog.stored > Sequence(0))
+            .map(|(id, backlog)| settlement(*id, backlog.stored))
+            .collect()
     }
 
     fn find_backlog(&self, collection: &CollectionName) -> Option<QueueId> {
@@ -389,6 +413,13 @@ impl Shard {
             .map(|backlog| &backlog.collection)
     }
 
+    /// Returns the last sequence of a backlog that its database has stored, or 0 if that is unknown.
+    #[doc(hidden)]
+    pub fn last_stored_sequence(&self, backlog: QueueId) -> Sequence {
+        let backlog = self.ingest.backlogs.get(&backlog);
+        backlog.map_or(Sequence(0), |backlog| backlog.stored)
+    }
+
     /// Removes the messages up to `last` from an ingest queue, once they are written to the
     /// database. Those in `damaged` could not be read, and count as dropped.
     pub fn settle_backlog(
@@ -403,16 +434,8 @@ impl Shard {
         for sequence in damaged {
             self.drop_damaged_entry(&mut cx, queue, *sequence);
         }
-        let fact = Fact::Settled {
-            queue,
-            ranges: Ranges::from_slice(&[Range {
-                first: Sequence(0),
-                last,
-            }]),
-            why: RemovalReason::Acknowledged,
-        };
         let durable = true;
-        self.journal_without_fsync(cx.log, fact, durable);
+        self.journal_without_fsync(cx.log, settlement(queue, last), durable);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);
         self.process_pending_work(&mut cx);
@@ -427,6 +450,18 @@ impl Shard {
             let durable = true;
             self.journal_and_apply(&mut cx, Fact::QueueDeleted { id }, durable);
         }
+    }
+}
+
+/// Returns the fact that the database has stored a backlog's messages up to `last`.
+fn settlement(queue: QueueId, last: Sequence) -> Fact {
+    Fact::Settled {
+        queue,
+        ranges: Ranges::from_slice(&[Range {
+            first: Sequence(0),
+            last,
+        }]),
+        why: RemovalReason::Acknowledged,
     }
 }
 

@@ -339,3 +339,25 @@ def test_a_sink_that_lost_documents_is_reported(node, sink, request):
     own.mqtt().publish("t", b"2", 1)
     assert (values(own, "c"), listed(own, "c")["count"]) == ([2], 1)
     assert "the collection lacks documents that were stored earlier" in own.logged()
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_an_older_database_is_reported_although_messages_wait(node, postgres, tmp_path, has_checkpoint):
+    own = node(ingest="t:c", ingest_url=postgres.url)
+    own.mqtt().publish("t", b"1", 1)
+    assert values(own, "c") == [1]
+    dump = tmp_path / "dump"
+    subprocess.run([postgres.programs / "pg_dump", "-Fc", "-n", "menzil", "-f", dump, postgres.url], check=True)
+    own.mqtt().publish("t", b"2", 1)
+    assert values(own, "c") == [1, 2]
+    postgres.kill9()
+    own.mqtt().publish("t", b"3", 1)
+    if has_checkpoint:
+        own.stop()
+    else:
+        own.kill9()
+    postgres.start()
+    subprocess.run([postgres.programs / "pg_restore", "--clean", "-d", postgres.url, dump], check=True)
+    own.start()
+    assert values(own, "c") == [1, 3]
+    assert "the collection lacks documents that were stored earlier" in own.logged()
