@@ -5,7 +5,6 @@
 //! it has been acknowledged, so each change is offered at least once.
 
 pub(crate) mod downtime;
-pub(crate) mod recorded;
 pub(crate) mod writer;
 
 use menzil_core::Shard;

@@ -26,6 +26,7 @@ mod identity;
 mod lag;
 mod large_reads;
 mod monitor;
+mod restore_records;
 mod series;
 mod writer;
 

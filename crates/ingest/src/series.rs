@@ -253,13 +253,19 @@ impl SeriesWriter {
     }
 
     /// Marks the documents whose late readings would take the space of the other devices. Once
-    /// stored without the mark, they would have to be counted before any later document.
-    fn mark_scattered(&mut self, target: &Target<'_>, rows: &mut Cow<'_, [Row]>, from: Cursor) {
+    /// stored without the mark, they would have to be counted before any later document. Returns
+    /// their ids.
+    fn mark_scattered(
+        &mut self,
+        target: &Target<'_>,
+        rows: &mut Cow<'_, [Row]>,
+        from: Cursor,
+    ) -> Vec<u64> {
         let Some(state) = &self.state else {
-            return;
+            return Vec::new();
         };
         if !target.ingest.store.is_sqlite() {
-            return;
+            return Vec::new();
         }
         if state.counted_id >= from.last_id {
             self.uncounted_late_bytes = 0;
@@ -267,22 +273,24 @@ impl SeriesWriter {
         let mut space = DiskBudget::rollup_space(target);
         space.bytes = space.bytes.saturating_sub(self.uncounted_late_bytes);
         let bytes_before = space.bytes;
-        self.clocks.mark(rows, state, &mut space);
+        let ids = self.clocks.mark(rows, state, &mut space);
         self.uncounted_late_bytes += bytes_before - space.bytes;
+        ids
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
+    /// Returns the ids of the documents that were marked as scattered.
     pub(crate) fn append(
         &mut self,
         target: &Target<'_>,
         rows: &[Row],
         from: Cursor,
         to: Cursor,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<u64>, Error> {
         let Some(settings) = &self.settings else {
-            return target
-                .sink
-                .append(&target.backlog.collection, rows, from, to);
+            let collection = &target.backlog.collection;
+            target.sink.append(collection, rows, from, to)?;
+            return Ok(Vec::new());
         };
         let mut updates_max = self.budget.for_append(target, rows.len());
         if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
@@ -296,7 +304,7 @@ impl SeriesWriter {
             Some(repeats) => repeats.mark(rows),
             None => Cow::Borrowed(rows),
         };
-        self.mark_scattered(target, &mut rows, from);
+        let marked_ids = self.mark_scattered(target, &mut rows, from);
         let is_counting = updates_max > 0 && !self.is_backfilling(from);
         let (state, skipped) = self.budget.track_append(target, &rows, is_counting, || {
             series.append(&rows, from, to)
@@ -308,7 +316,7 @@ impl SeriesWriter {
             self.burst_documents += rows.len() as u64;
         }
         self.record_progress(target, state, &skipped);
-        Ok(())
+        Ok(marked_ids)
     }
 
     /// Deletes a bounded number of expired documents and rollups. Returns whether it deleted any.

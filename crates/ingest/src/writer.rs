@@ -32,6 +32,7 @@ use crate::batch::Batch;
 use crate::cluster::Leader;
 use crate::corrections::Corrector;
 use crate::flaws::Flaws;
+use crate::restore_records::record_marks;
 use crate::rules::Rules;
 use crate::series::SeriesWriter;
 
@@ -312,9 +313,10 @@ impl Writer {
         let Target {
             ingest, backlog, ..
         } = target;
+        let mut marked_ids = Vec::new();
         if batch.cursor != cursor {
             self.last_sent_sequence = self.last_sent_sequence.max(batch.cursor.sequence);
-            self.space.track(target, || {
+            marked_ids = self.space.track(target, || {
                 self.series
                     .append(target, &batch.rows, cursor, batch.cursor)
             })?;
@@ -339,6 +341,8 @@ impl Writer {
             target.shard.set_database_bytes(file.disk_bytes());
         }
         target.if_clustered(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
+        // Until a majority has the rows, the next leader could store them without marks.
+        record_marks(target, &marked_ids)?;
         ingest.with_journal(|| {
             target
                 .shard

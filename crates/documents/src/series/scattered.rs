@@ -98,9 +98,15 @@ enum Step {
 
 impl Clocks {
     /// Examines new documents in the order of their arrival, and marks those that get no rollups.
-    pub fn mark(&mut self, rows: &mut Cow<'_, [Row]>, state: &State, space: &mut RollupSpace) {
+    /// Returns their ids.
+    pub fn mark(
+        &mut self,
+        rows: &mut Cow<'_, [Row]>,
+        state: &State,
+        space: &mut RollupSpace,
+    ) -> Vec<u64> {
         if state.details.scattered_after.is_none() {
-            return;
+            return Vec::new();
         }
         let mut path = String::new();
         let mut marked = Vec::new();
@@ -116,13 +122,14 @@ impl Clocks {
                 marked.push(position);
             }
         }
+        let mut ids = Vec::new();
         for position in marked {
-            if let Some(row) = rows.to_mut().get_mut(position)
-                && let Some(members) = row.doc.strip_prefix('{')
-            {
-                row.doc = format!("{{{KEY}true,{members}");
+            if let Some(row) = rows.to_mut().get_mut(position) {
+                mark_as_scattered(row);
+                ids.push(row.id);
             }
         }
+        ids
     }
 
     /// Decides on a document of `count` readings, given its time and its arrival.
@@ -239,6 +246,13 @@ impl Clock {
 
     fn is_broken(&self) -> bool {
         self.jumps >= JUMPS_MIN
+    }
+}
+
+/// Adds the field `_scattered_time` to a document.
+pub fn mark_as_scattered(row: &mut Row) {
+    if let Some(members) = row.doc.strip_prefix('{') {
+        row.doc = format!("{{{KEY}true,{members}");
     }
 }
 

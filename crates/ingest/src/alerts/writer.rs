@@ -15,8 +15,8 @@ use menzil_documents::sink::Cursor;
 use menzil_model::Sequence;
 
 use super::downtime::INTERRUPTION_MS_MIN;
-use super::recorded::record_silences;
 use super::{AlertStatus, FeedPosition};
+use crate::restore_records::record_silences;
 use crate::writer::Target;
 
 /// The time between two reviews while documents arrive or a silence is due, and otherwise.

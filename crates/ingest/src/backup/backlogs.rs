@@ -23,8 +23,8 @@ use menzil_model::{Class, Fact, Name, Position, QueueId, ShardId};
 use super::frame::{Key, Snapshot};
 use super::history::WriterRecords;
 use super::saved::Saved;
-use crate::alerts::recorded::SilenceRecord;
 use crate::applied_rules::AppliedRules;
+use crate::restore_records::{MarkRecord, SilenceRecord};
 
 /// Identifies a backlog in a journal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -284,6 +284,10 @@ impl Backlogs {
             && let Some(writer) = self.writer(shard, QueueId::backlog(record.backlog))
         {
             writer.silences.push((index, record.silences));
+        } else if let Some(record) = MarkRecord::from_fact(fact)
+            && let Some(writer) = self.writer(shard, QueueId::backlog(record.backlog))
+        {
+            writer.marked_ids.extend(record.ids());
         }
     }
 

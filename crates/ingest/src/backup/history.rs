@@ -4,6 +4,8 @@
 //! backup also has the rules that it *observed* in each round. These are less exact, and are used
 //! only where no record applies, such as in a backup of release 0.3.0.
 
+use std::collections::BTreeSet;
+
 use menzil_base::config::IngestRule;
 use menzil_documents::Error;
 use menzil_documents::document::Row;
@@ -29,6 +31,8 @@ pub(super) struct WriterRecords {
     records: Vec<Record>,
     /// The changes of silences before the restore point, with the index of their record.
     pub(super) silences: Vec<(u64, Vec<RecordedSilence>)>,
+    /// The documents that were stored with the field `_scattered_time`.
+    pub(super) marked_ids: BTreeSet<u64>,
     /// The last entry that is known to have been stored at the restore point.
     stored_sequence: u64,
     /// The same at the end of the backup.
@@ -206,6 +210,11 @@ impl<'a> History<'a> {
                 !observed.has_records && (since_ms + 1..=time_ms).contains(&observed.since_ms)
             });
         (!is_replaced).then_some(rules)
+    }
+
+    /// Whether the server stored a document with the field `_scattered_time`.
+    pub(super) fn was_marked(&self, row: &Row) -> bool {
+        self.writer.marked_ids.contains(&row.id)
     }
 
     /// Accounts for a document that was made from the entry with this sequence.

@@ -12,7 +12,7 @@ use std::{fs, io};
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
 use menzil_documents::series::correction::Correction;
-use menzil_documents::series::{Repeats, Rewind, Series, Settings};
+use menzil_documents::series::{Repeats, Rewind, Series, Settings, mark_as_scattered};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
@@ -366,7 +366,10 @@ impl<'a> CollectionWriter<'a> {
             }
             let rows = self.mark_repeats(rules, rows, &corrections)?;
             last_id = rows.last().map_or(first_id, |row| row.id);
-            rows.into_iter().try_for_each(|row| {
+            rows.into_iter().try_for_each(|mut row| {
+                if history.was_marked(&row) {
+                    mark_as_scattered(&mut row);
+                }
                 history.add_document(staged.sequence, &row);
                 self.push(row)
             })

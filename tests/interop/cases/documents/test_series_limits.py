@@ -289,6 +289,24 @@ def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space
     assert 0 < counted(own, field="f1") < 600
 
 
+def test_a_restore_leaves_out_the_readings_that_the_server_has_marked(short_of_space, tmp_path, until):
+    own = short_of_space
+    set_rule(own)
+    with following(own, tmp_path / "backup") as follower:
+        send(own, one_each(*scattered(2000, **{f"f{n}": n + 0.5 for n in range(100)}), topic="site/a/broken"))
+        send(own, one_each({"ts": START, "temp": 4}, topic="site/a/good"))
+        until(lambda: counted(own, field="temp") == 1, limit=120)
+        original = documents(own.api()), counted(own, field="f1")
+        own.stop()
+        assert follower.wait(60) == 0
+    assert 0 < original[1] < 30
+    shutil.rmtree(own.data)
+    menzil("restore", tmp_path / "backup", "--data-dir", own.data)
+    own.start()
+    until(lambda: counted(own, field="temp") == 1, limit=60)
+    assert (documents(own.api()), counted(own, field="f1")) == original
+
+
 def test_a_restore_leaves_out_no_reading_that_the_server_has_counted(small_disk, tmp_path, until):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     with contextlib.closing(Node(small_disk / "data", ["segment_bytes=1 MiB", "ingest_wait_seconds=1"])) as own:
