@@ -84,7 +84,7 @@ impl ClientPolicy {
             });
         }
         WebPkiClientVerifier::builder_with_provider(roots.into(), crate::provider().into())
-            .with_crls(self.revocations.encoded())
+            .with_crls(self.revocations.for_rustls())
             .build()
     }
 
@@ -137,7 +137,7 @@ impl ClientPolicy {
         }
         Ok(self
             .revocations
-            .check_version_1(certificate.tbs_certificate(), &issuer)?)
+            .check(certificate.tbs_certificate(), &issuer)?)
     }
 
     /// Finds a trusted CA and a path to it that pass `verify`, and checks the CA's dates.
@@ -231,6 +231,10 @@ impl ClientVerifier {
             .and_then(|verifier| verifier.get_or_init(build).as_ref())
             .ok_or(CertificateError::UnknownIssuer)?
             .verify_client_cert(der, path, now)?;
+        let whole_path = [der].into_iter().chain(path).chain([&ca.authority.der]);
+        self.policy
+            .revocations
+            .check_path(whole_path.map(AsRef::as_ref))?;
 
         let path_depth = path
             .iter()

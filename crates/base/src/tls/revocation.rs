@@ -7,8 +7,6 @@
 use menzil_tls::{Authorities, RevocationLists, can_issue};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_cert::TbsCertificate;
-use x509_cert::crl::CertificateList;
-use x509_cert::der::Decode as _;
 
 use super::{PemFile, public_key};
 use crate::log;
@@ -18,11 +16,10 @@ pub(super) fn parse_lists(file: &PemFile) -> Result<RevocationLists, String> {
     let mut lists = Vec::new();
     for section in file.required_sections("X509 CRL", "revocation list")? {
         let der = section.der.reveal();
-        let list: CertificateList = CertificateList::from_der(der).map_err(|_| {
+        let list = RevocationLists::parse(der).ok_or_else(|| {
             file.error_at(
                 section.line,
-                "the revocation list is version 1 or damaged: generate it again as version 2, \
-                 with crlnumber set in the CA's openssl.cnf",
+                "the revocation list is damaged: generate it again",
             )
         })?;
         lists.push((list, CertificateRevocationListDer::from(der.to_vec())));

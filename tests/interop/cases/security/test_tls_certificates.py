@@ -112,6 +112,27 @@ def test_a_version_1_client_certificate_is_verified(node, folder):
         assert_refused(broker, folder, "client", why)
 
 
+def test_a_version_1_revocation_list_applies_to_the_whole_chain(node, folder):
+    (folder / "ca.ext").write_text("basicConstraints=CA:true\n")
+    (folder / "leaf.ext").write_text("extendedKeyUsage=clientAuth\n")
+    for stem in "good", "bad", "unlisted":
+        issue(folder, stem, options="-extfile ca.ext")
+    for stem, issuer in ("kept", "good"), ("lost", "good"), ("orphan", "bad"), ("unknown", "unlisted"):
+        issue(folder, stem, options="-extfile leaf.ext", issuer=issuer)
+    lists = [revocation_list(folder, "bad", numbered=False).read_text(),
+             revocation_list(folder, "lost", issuer="good", numbered=False).read_text(),
+             revocation_list(folder, issuer="bad").read_text()]
+    (folder / "lists").write_text("".join(lists))
+    for stem, issuer in ("kept", "good"), ("lost", "good"), ("orphan", "bad"), ("unknown", "unlisted"):
+        with (folder / f"{stem}.crt").open("a") as chain:
+            chain.write((folder / f"{issuer}.crt").read_text())
+    broker = node(**files(folder, **ANY_USER), tls_client_crl=folder / "lists")
+    for client in "client", "kept":
+        connect(broker, folder, client).disconnect()
+    for client, why in ("lost", "revoked"), ("orphan", "revoked"), ("unknown", "no revocation list"):
+        assert_refused(broker, folder, client, why)
+
+
 def test_version_1_does_not_bypass_name_constraints(node, folder):
     self_sign(folder, "limited", options="-addext nameConstraints=permitted;DNS:example.org")
     issue(folder, "outside", issuer="limited")
@@ -162,6 +183,7 @@ def test_an_unusable_file_is_reported_with_its_cause(folder):
         f"pkcs8 -topk8 -scrypt -in server.key {secret} -out scrypt.key", "x509 -in ca.crt -outform DER -out ca.der",
         "req -x509 -newkey rsa:1024 -nodes -subj /CN=a -keyout small.key -out small.crt")
     text = (folder / "ca.crt").read_text()
+    (folder / "bad.crl").write_text(text.replace("CERTIFICATE", "X509 CRL"))
     (folder / "cut.crt").write_text(f"# CAs\n{text[:200]}\n{text}")
     (folder / "mixed.crt").write_bytes(text.encode() + text.encode("utf-16"))
     for settings, said in [
@@ -176,7 +198,7 @@ def test_an_unusable_file_is_reported_with_its_cause(folder):
         ({"tls_client_ca": folder / "ca.der"}, "convert a DER"),
         ({"tls_client_ca": folder / "cut.crt"}, "cut.crt:2: the PEM section is truncated"),
         ({"tls_client_ca": folder / "mixed.crt"}, "mixes UTF-8 and UTF-16"),
-        ({"tls_client_crl": revocation_list(folder, numbered=False)}, "crlnumber"),
+        ({"tls_client_crl": folder / "bad.crl"}, "the revocation list is damaged"),
     ]:
         error = complaint(folder, toml(files(folder, **settings)))
         assert said in error and "mistyped" not in error, error
