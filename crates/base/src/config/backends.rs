@@ -33,6 +33,8 @@ pub struct OAuth2Settings {
     pub jwks_refresh_seconds: Option<u32>,
     /// Files of keys by `kid`: a public key or certificate in PEM, or a JWK.
     pub signing_keys: BTreeMap<String, PathBuf>,
+    /// Keys by `kid`, each given as the content of such a file.
+    pub signing_key_texts: BTreeMap<String, String>,
     /// The key ID that is assumed for tokens that have no `kid`.
     pub default_key: Option<String>,
     /// Accepted values of `alg`; empty accepts any that fits the key.

@@ -201,6 +201,24 @@ def test_signing_keys_are_added_while_the_server_runs(site, issuer):
     assert "public key" in ctl("add_signing_key", "bad", "--pem", (issuer.folder / "rsa.key").read_text(), code=69)
 
 
+def test_signing_keys_in_erlang_terms_apply(tmp_path, issuer):
+    (tmp_path / "advanced.config").write_text("""
+        [{rabbit, [{auth_backends, [rabbit_auth_backend_oauth2]}]},
+         {rabbitmq_auth_backend_oauth2, [{resource_server_id, <<"mq">>}, {key_config, [{signing_keys, #{
+            <<"p256">> => {pem, <<"PEM">>},
+            <<"rsa">> => {pem_file, "FILE"},
+            <<"uaa">> => {map, #{<<"kty">> => <<"MAC">>, <<"alg">> => <<"HS256">>, <<"value">> => <<"SECRET">>}}
+         }}]}]}].""".replace("FILE", str(issuer.folder / "rsa")).replace("SECRET", "s" * 64)
+        .replace("PEM", (issuer.folder / "p256").read_text()))
+    (tmp_path / "rabbitmq.conf").write_text("")
+    with contextlib.closing(Node(tmp_path / "data", ["segment_bytes=4 MiB"])) as broker:
+        broker.settings = ["--config", tmp_path / "rabbitmq.conf"]
+        broker.start()
+        for token in issuer.token("ES256"), issuer.token("RS256"), issuer.token(header={"kid": "uaa"}):
+            assert logs_in(broker, user="", password=token)
+        assert not logs_in(broker, user="", password=issuer.token("ES384"))
+
+
 def test_an_unknown_provider_stops_the_start(tmp_path):
     (tmp_path / "rabbitmq.conf").write_text("auth_backends.1 = oauth2\nauth_oauth2.default_oauth_provider = absent\n")
     said = menzil("server", "--config", tmp_path / "rabbitmq.conf", "--print-config", code=2)

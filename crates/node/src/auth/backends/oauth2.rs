@@ -125,6 +125,9 @@ impl ResourceServer {
             .signing_keys
             .iter()
             .map(|(id, path)| Key::load(id, path));
+        let keys = keys.chain(config.signing_key_texts.iter().map(|(id, text)| {
+            Key::parse(id, text).map_err(|error| format!("oauth2.signing_key_texts.{id}: {error}"))
+        }));
         Ok(Self {
             claim_rules: ClaimRules::new(config)?,
             algorithms: config.algorithms.clone(),

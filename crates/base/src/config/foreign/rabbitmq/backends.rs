@@ -358,6 +358,12 @@ fn take_provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> 
         .into_iter()
         .map(|(id, entry)| (id, entry.path().into()));
     table.insert("signing_keys".into(), keys.collect::<Table>().into());
+    // Only Erlang terms have these entries.
+    let texts = entries
+        .take_with_prefix(&format!("{prefix}.signing_key_texts"))
+        .into_iter()
+        .map(|(id, entry)| (id, entry.value.into()));
+    table.insert("signing_key_texts".into(), texts.collect::<Table>().into());
 
     let path = entries.take(&format!("{prefix}.discovery_endpoint_path"));
     let parameters = entries.take_with_prefix(&format!("{prefix}.discovery_endpoint_params"));

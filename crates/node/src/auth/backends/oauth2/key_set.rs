@@ -47,14 +47,16 @@ enum Source {
 }
 
 impl KeySet {
-    /// Creates an empty cache. Returns `None` if all keys come from files.
+    /// Creates an empty cache. Returns `None` if all keys are in the settings.
     pub(super) fn new(
         settings: &Settings,
         config: &OAuth2Settings,
     ) -> Result<Option<Self>, String> {
         let source = match &config.jwks_uri {
             Some(url) => Source::Keys(parse_secure_url("oauth2.jwks_uri", url)?),
-            None if !config.signing_keys.is_empty() => return Ok(None),
+            None if !config.signing_keys.is_empty() || !config.signing_key_texts.is_empty() => {
+                return Ok(None);
+            }
             None => Source::Discovery(
                 discovery_url(config)?
                     .ok_or("[oauth2] has no keys: set issuer, jwks_uri or signing_keys")?,

@@ -107,6 +107,11 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         "refresh_interval" => {
             convert_plain(key, term.as_property().map_or(term, |(_, count)| count))
         }
+        "signing_keys" => term
+            .as_list()?
+            .iter()
+            .map(|item| signing_key(key, item))
+            .collect(),
         "ip" => Some(single(key, &host(term)?)),
         // The second item of `{Nodes, disc}` is the type of the node.
         "nodes" => convert_plain(key, term.as_tuple().map_or(Some(term), <[Term]>::first)?),
@@ -163,6 +168,30 @@ fn backend(key: &str, term: &Term) -> Option<Pairs> {
         Some(roles) => named(key, &["authn", "authz"], roles),
         None => Some(single(key, term.as_scalar()?)),
     }
+}
+
+/// Converts `Id => {Kind, Key}`, where the kind is `pem_file`, `pem`, `json` or `map`.
+fn signing_key(key: &str, item: &Term) -> Option<(String, String)> {
+    let [id, definition] = item.as_tuple()? else {
+        return None;
+    };
+    let id = id.as_scalar()?;
+    let text = match definition.as_property()? {
+        ("pem_file", path) => return Some((format!("{key}.{id}"), path.as_scalar()?.to_owned())),
+        ("pem" | "json", text) => text.as_scalar()?.to_owned(),
+        ("map", members) => {
+            // Members that are lists, such as `x5c`, are not needed to verify a signature.
+            let member = |item: &Term| match item.as_tuple()? {
+                [name, value] => Some((name.as_scalar()?.to_owned(), value.as_scalar()?.into())),
+                _ => None,
+            };
+            let members = members.as_list()?.iter().filter_map(member);
+            serde_json::Value::Object(members.collect()).to_string()
+        }
+        _ => return None,
+    };
+    let prefix = key.strip_suffix("signing_keys")?;
+    Some((format!("{prefix}signing_key_texts.{id}"), text))
 }
 
 fn watermark(key: &str, default_kind: &str, term: &Term) -> Option<Pairs> {
