@@ -57,6 +57,7 @@ IGNORED = [
     ("bridge_ciphers_tls1.3 TLS_AES_256_GCM_SHA384", "forward secrecy"),
     ("bridge_max_topic_alias 10", "whole topic names"),
     ("bridge_reload_type immediate", "next start"),
+    ("bridge_retry_count 3", "no such key"),
     ("bridge_tcp_keepalive 10 5 3", "keepalive_interval"),
     ("bridge_tcp_user_timeout 1000", "keepalive_interval"),
     ("idle_timeout 60", "stays connected"),

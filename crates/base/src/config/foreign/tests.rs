@@ -324,10 +324,6 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "{error}"
     );
     assert_refused(
-        "listener 1\nmount_point $SYS/",
-        "settings:2: mount_point: write the start of a topic",
-    );
-    assert_refused(
         "listener 1\nremote_password=secret",
         "settings:2: remote_password: write the key",
     );

@@ -106,8 +106,8 @@ pub(super) fn add_entry(
     Ok(())
 }
 
-/// Handles a key that has no setting. An unknown one is an error, because a misspelt
-/// `bridge_cafile` would send the password in plain text.
+/// Handles a key that has no setting. One that may be meant for TLS is an error, because a
+/// misspelt `bridge_cafile` would send the password in plain text.
 fn report_untranslated(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, reason)) = IGNORED.iter().find(|(keys, _)| keys.contains(&key)) {
@@ -127,7 +127,16 @@ fn report_untranslated(entry: &Entry, out: &mut Translation) -> Result<(), Confi
             ));
         }
         "bridge_require_ocsp" => {}
-        _ => return Err(super::keys::unknown_key_error(entry)),
+        _ if may_concern_tls(key) => return Err(super::keys::unknown_key_error(entry)),
+        _ => out.report_ignored(entry, "mosquitto has no such key; correct or remove it"),
     }
     Ok(())
+}
+
+fn may_concern_tls(key: &str) -> bool {
+    let parts = [
+        "_ca", "cert", "crl", "file", "key", "path", "psk", "secure", "ssl", "tls",
+    ];
+    let key = key.to_ascii_lowercase();
+    parts.iter().any(|part| key.contains(part))
 }

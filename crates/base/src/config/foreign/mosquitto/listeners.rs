@@ -230,10 +230,21 @@ impl Listener {
             return Ok(None);
         }
 
+        if let Some(entry) = entries.get("mount_point")
+            && let Err(advice) = check_mount_point(&entry.value)
+        {
+            out.add_notice(
+                entry,
+                format!("is unusable, so the listener is not opened: {advice}"),
+            );
+            *entries = Entries::default();
+            return Ok(None);
+        }
+
         let address = take_address(entries)?;
         let mut options = Table::new();
         let tls = take_tls(entries, &mut options, out)?;
-        let access = take_access_options(entries)?;
+        let access = take_access_options(entries);
 
         let has_users =
             access.contains_key("password_file") || access.contains_key("dynamic_security_file");
@@ -354,17 +365,11 @@ fn unused_table_name(address: &str, out: &Translation) -> String {
     key
 }
 
-fn take_access_options(
-    entries: &mut Entries,
-) -> Result<BTreeMap<&'static str, Entry>, ConfigError> {
-    let access: BTreeMap<_, _> = ACCESS_OPTIONS
+fn take_access_options(entries: &mut Entries) -> BTreeMap<&'static str, Entry> {
+    ACCESS_OPTIONS
         .into_iter()
         .filter_map(|(option, key)| Some((key, entries.take(option)?)))
-        .collect();
-    if let Some(entry) = access.get("mount_point") {
-        check_mount_point(&entry.value).map_err(|what| entry.error(what))?;
-    }
-    Ok(access)
+        .collect()
 }
 
 /// Takes the options for anonymous clients, and returns the value for the key `anonymous`.
