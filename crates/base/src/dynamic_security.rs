@@ -4,7 +4,9 @@
 //! lists of access rules. A client's own roles are tried first, and then the roles of its groups.
 //! Groups, roles and the rules of a role are each sorted by descending priority.
 //!
-//! Invariant: an entry that could restrict access is applied, or the file is refused.
+//! Invariant: an unusable entry never widens access. Such a client is disabled, a rule that allows is
+//! left out, and a rule that may deny makes the file unusable. As in mosquitto, a reference to an
+//! undefined name has no effect.
 //!
 //! The types named `…Entry` mirror the JSON, and are resolved into [`Client`] and [`Rule`].
 
@@ -34,6 +36,8 @@ pub struct DynamicSecurity {
     pub clients: BTreeMap<Vec<u8>, Client>,
     /// The operations that are allowed if no rule applies.
     pub allowed_by_default: Vec<Operation>,
+    /// Describes each entry that is not applied.
+    pub skipped: Vec<String>,
     /// The rules of each role.
     roles: Vec<Vec<Rule>>,
     /// The roles of each group, as indexes into `roles`.
@@ -42,6 +46,7 @@ pub struct DynamicSecurity {
 }
 
 /// A user of the file. Its roles and groups are indexes, in the order in which they are tried.
+#[derive(Default)]
 pub struct Client {
     pub password: Option<MosquittoHash>,
     /// The only client identifier that this user may connect with, if it is restricted.
@@ -197,7 +202,7 @@ impl DynamicSecurity {
         for role in parse_section::<RoleEntry>(json, "roles")? {
             let name = role.rolename.clone();
             let rules = role
-                .into_rules()
+                .into_rules(&mut self.skipped)
                 .map_err(|error| format!("role {name:?}: {error}"))?;
             if roles.insert(name.clone(), self.roles.len()).is_some() {
                 return Err(defined_twice_error("role", &name));
@@ -208,14 +213,30 @@ impl DynamicSecurity {
     }
 
     fn add_clients(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
-        for client in parse_section::<ClientEntry>(json, "clients")? {
-            let name = client.username.clone();
-            let client = client
-                .resolve(roles)
-                .map_err(|error| format!("client {name:?}: {error}"))?;
-            if self.clients.insert(name.clone().into(), client).is_some() {
-                return Err(defined_twice_error("client", &name));
-            }
+        for (number, entry) in (1_usize..).zip(section(json, "clients")?) {
+            let name = entry.get("username").and_then(Value::as_str);
+            let Some(name) = name.filter(|name| !name.is_empty()) else {
+                self.skipped
+                    .push(format!("entry {number} of clients has no username"));
+                continue;
+            };
+            let client = if self.clients.contains_key(name.as_bytes()) {
+                Err("it is defined twice: remove one definition".to_owned())
+            } else {
+                ClientEntry::deserialize(entry)
+                    .map_err(|error| error.to_string())
+                    .and_then(|client| client.resolve(roles, &mut self.skipped))
+            };
+            // The name stays defined, so that nobody else can log in with it.
+            let client = client.unwrap_or_else(|error| {
+                self.skipped
+                    .push(format!("client {name:?} is disabled: {error}"));
+                Client {
+                    is_disabled: true,
+                    ..Client::default()
+                }
+            });
+            self.clients.insert(name.into(), client);
         }
         Ok(())
     }
@@ -229,8 +250,8 @@ impl DynamicSecurity {
             if names.insert(name, index).is_some() {
                 return Err(defined_twice_error("group", name));
             }
-            let group_roles = resolve_roles(&group.roles, roles)
-                .map_err(|error| format!("group {name:?}: {error}"))?;
+            let owner = format!("group {name:?}");
+            let group_roles = resolve_roles(&owner, &group.roles, roles, &mut self.skipped);
             self.groups.push(group_roles);
             for member in &group.clients {
                 memberships.push((member, name, index));
@@ -243,17 +264,20 @@ impl DynamicSecurity {
         });
         for (member, name, group) in memberships {
             let user = &member.name;
-            let unknown = || {
-                format!("group {name:?}: there is no client {user:?}: define it, or remove it here")
-            };
-            let client = self.clients.get_mut(user.as_bytes()).ok_or_else(unknown)?;
-            client.groups.push(group);
+            match self.clients.get_mut(user.as_bytes()) {
+                Some(client) => client.groups.push(group),
+                None => self
+                    .skipped
+                    .push(format!("group {name:?}: there is no client {user:?}")),
+            }
         }
 
         if let Some(name) = json.get("anonymousgroup").filter(|name| !name.is_null()) {
-            let group = name.as_str().and_then(|name| names.get(name));
-            let unknown = || format!("anonymousGroup: there is no group {name}");
-            self.anonymous_group = Some(*group.ok_or_else(unknown)?);
+            self.anonymous_group = name.as_str().and_then(|name| names.get(name)).copied();
+            if self.anonymous_group.is_none() {
+                self.skipped
+                    .push(format!("anonymousGroup: there is no group {name}"));
+            }
         }
         Ok(())
     }
@@ -266,10 +290,12 @@ impl fmt::Debug for DynamicSecurity {
 }
 
 impl ClientEntry {
-    fn resolve(self, roles: &BTreeMap<String, usize>) -> Result<Client, String> {
-        if self.username.is_empty() {
-            return Err("the user name is empty".to_owned());
-        }
+    fn resolve(
+        self,
+        roles: &BTreeMap<String, usize>,
+        skipped: &mut Vec<String>,
+    ) -> Result<Client, String> {
+        let owner = format!("client {:?}", self.username);
         // The hash may be stored in three fields. Join them in the format of a password file.
         let pbkdf2_hash = match (self.iterations, self.salt, self.password) {
             (Some(rounds), Some(salt), Some(hash)) => Some(format!("$7${rounds}${salt}${hash}")),
@@ -285,7 +311,7 @@ impl ClientEntry {
             password: password.transpose()?,
             client_id: self.clientid,
             is_disabled: self.disabled,
-            roles: resolve_roles(&self.roles, roles)?,
+            roles: resolve_roles(&owner, &self.roles, roles, skipped),
             groups: Vec::new(),
         })
     }
@@ -294,7 +320,7 @@ impl ClientEntry {
 impl RoleEntry {
     /// The role's rules, in the order in which they are tried. Literals come before patterns. Of
     /// two rules with the same type and topic, only the first counts.
-    fn into_rules(mut self) -> Result<Vec<Rule>, String> {
+    fn into_rules(mut self, skipped: &mut Vec<String>) -> Result<Vec<Rule>, String> {
         let mut seen = BTreeSet::new();
         self.acls.retain_mut(|acl| {
             acl.acltype.make_ascii_lowercase();
@@ -312,7 +338,12 @@ impl RoleEntry {
             });
         }
         for acl in self.acls {
-            rules.push(acl.into_rule()?);
+            let allows = acl.allow;
+            match acl.into_rule() {
+                Ok(rule) => rules.push(rule),
+                Err(error) if allows => skipped.push(format!("role {:?}: {error}", self.rolename)),
+                Err(error) => return Err(error),
+            }
         }
         Ok(rules)
     }
@@ -354,11 +385,13 @@ impl Reference {
     }
 }
 
-/// The indexes of the referenced roles, ordered by priority and then by name.
+/// The indexes of the roles that `owner` refers to, ordered by priority and then by name.
 fn resolve_roles(
+    owner: &str,
     references: &[Reference],
     roles: &BTreeMap<String, usize>,
-) -> Result<Vec<usize>, String> {
+    skipped: &mut Vec<String>,
+) -> Vec<usize> {
     let mut sorted: Vec<_> = references
         .iter()
         .map(|role| (role.priority_key(), &role.name))
@@ -367,14 +400,12 @@ fn resolve_roles(
 
     let mut indexes = Vec::new();
     for (_, name) in sorted {
-        let Some(&index) = roles.get(name) else {
-            return Err(format!(
-                "there is no role {name:?}: define it, or remove it here"
-            ));
-        };
-        indexes.push(index);
+        match roles.get(name) {
+            Some(index) => indexes.push(*index),
+            None => skipped.push(format!("{owner}: there is no role {name:?}")),
+        }
     }
-    Ok(indexes)
+    indexes
 }
 
 fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
@@ -395,17 +426,19 @@ fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
     Ok(allowed)
 }
 
-fn parse_section<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, String> {
-    let Some(list) = json.get(section) else {
-        return Ok(Vec::new());
-    };
-    let list = list
-        .as_array()
-        .ok_or_else(|| format!("{section}: write a list"))?;
+fn section<'a>(json: &'a Value, name: &str) -> Result<&'a [Value], String> {
+    match json.get(name) {
+        None => Ok(&[]),
+        Some(Value::Array(entries)) => Ok(entries),
+        Some(_) => Err(format!("{name}: write a list")),
+    }
+}
+
+fn parse_section<T: DeserializeOwned>(json: &Value, name: &str) -> Result<Vec<T>, String> {
     (1_usize..)
-        .zip(list)
+        .zip(section(json, name)?)
         .map(|(number, entry)| {
-            T::deserialize(entry).map_err(|error| format!("entry {number} of {section}: {error}"))
+            T::deserialize(entry).map_err(|error| format!("entry {number} of {name}: {error}"))
         })
         .collect()
 }

@@ -16,6 +16,7 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
         definitions_finding(&unapplied.skipped_definitions),
         unapplied.definitions_error.as_deref().map(import_finding),
         password_file_finding(node.users.table().unusable_hash_count()),
+        dynamic_security_finding(node.users.table().skipped_entries()),
         unapplied.reload_error.as_deref().map(reload_finding),
     ];
     for finding in findings.into_iter().flatten() {
@@ -81,6 +82,25 @@ fn password_file_finding(count: usize) -> Option<Finding> {
     Some(Finding::new(
         Kind::NotApplied,
         "mqtt_password_file",
+        text,
+        fix.to_owned(),
+    ))
+}
+
+fn dynamic_security_finding(skipped: &[String]) -> Option<Finding> {
+    let named = skipped.get(..skipped.len().min(NAMED_MAX))?;
+    if named.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "The dynamic security file is applied without {}: {}.",
+        format_count(skipped.len() as u64, "item"),
+        named.join("; ")
+    );
+    let fix = "The log lists all of them. Correct the file, and send SIGHUP to the server.";
+    Some(Finding::new(
+        Kind::NotApplied,
+        "mqtt_dynamic_security_file",
         text,
         fix.to_owned(),
     ))

@@ -239,6 +239,19 @@ def test_dynamic_security_leaves_the_rest_to_the_other_files(start, ports, tmp_p
     assert found == {"extra": [True, False], "ranked": [True, False], "plain": [True, False]}
 
 
+def test_an_unusable_entry_of_dynamic_security_costs_only_that_entry(node, ports, tmp_path):
+    content = json.loads(json.dumps(SECURITY)) | {"anonymousGroup": "absent"}
+    content["clients"] += [{"username": "typed", "disabled": "no", **hashed("pw")}, {"username": "plain"}, {}]
+    content["clients"][0]["roles"].append({"rolename": "absent"})
+    content["groups"][0]["clients"] = [{"username": "absent"}]
+    content["roles"][0]["acls"].append(acl("send", "#"))
+    server = node(secured(tmp_path, ports, content), guest="true")
+    assert [is_admitted(ports[1], user) for user in ("admin", "typed", "plain")] == [True, False, False]
+    assert [puback(connect(ports[1], "", user), "p/1") == DENIED for user in ("admin", None)] == [False, True]
+    [finding] = [one for one in server.api().get("doctor")["findings"] if one["kind"] == "not_applied"]
+    assert "without 7 items" in finding["text"] and 'client "typed" is disabled' in finding["text"]
+
+
 def test_no_subscription_gets_past_dynamic_security(node, ports, tmp_path):
     server = node(secured(tmp_path, ports), guest="true")
     port, root = ports[1:]
@@ -271,9 +284,6 @@ def test_no_subscription_gets_past_dynamic_security(node, ports, tmp_path):
 
 @pytest.mark.parametrize("content, why", [
     ('{"clients": [', "invalid JSON"), ("[]", "expected an object"),
-    ('{"clients": [{"username": "a", "disabled": "yes"}]}', "entry 1 of clients"),
-    ('{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}', 'client "a": there is no role "r"'),
-    ('{"groups": [{"groupname": "g", "clients": [{"username": "a"}]}]}', 'group "g": there is no client "a"'),
     ('{"roles": [{"rolename": "r", "acls": [{"acltype": "send", "topic": "a"}]}]}', '"send" is not an acltype'),
 ])
 def test_a_bad_dynamic_security_file_stops_the_start(tmp_path, content, why):

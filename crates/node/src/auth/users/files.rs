@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use menzil_base::config::Settings;
 use menzil_base::dynamic_security::DynamicSecurity;
 use menzil_base::lines::{LineLocation, find_invisible_character, read_decoded_lines};
+use menzil_base::log;
 use menzil_base::password::MosquittoHash;
 use menzil_model::Name;
 
@@ -61,10 +62,12 @@ impl FileLogin {
 }
 
 /// Reads the files that `listener` names. As in mosquitto, a password in the dynamic security file
-/// takes precedence. An error names the file and the line or entry.
+/// takes precedence. An error names the file and the line or entry. The unusable entries of the
+/// dynamic security file are added to `skipped`.
 pub(super) fn read(
     node_settings: &Settings,
     listener: &Settings,
+    skipped: &mut Vec<String>,
 ) -> Result<BTreeMap<Vec<u8>, FileLogin>, String> {
     let mut logins = BTreeMap::new();
     read_decoded_lines(
@@ -79,7 +82,15 @@ pub(super) fn read(
         },
     )?;
     let path = &listener.mqtt_dynamic_security_file;
-    for (name, client) in DynamicSecurity::read(path)?.unwrap_or_default().clients {
+    let security = DynamicSecurity::read(path)?.unwrap_or_default();
+    for what in security.skipped {
+        log::warn(
+            "an entry of the dynamic security file is not applied",
+            &[("file", &path.display()), ("what", &what)],
+        );
+        skipped.push(what);
+    }
+    for (name, client) in security.clients {
         let display_name = String::from_utf8_lossy(&name);
         if node_settings.users.contains_key(&*display_name) {
             return Err(format!(

@@ -22,6 +22,8 @@ pub struct UserTable {
     /// For each scope, the number of its set of files: a password file and a dynamic security file.
     /// The set of the top-level settings has the number 0.
     file_set_by_scope: BTreeMap<Vec<u8>, usize>,
+    /// Describes the entries of dynamic security files that are not applied.
+    skipped_entries: Vec<String>,
     has_guest: bool,
     configured_names: Arc<BTreeSet<Name>>,
     pub(super) loopback_only: HashSet<Vec<u8>>,
@@ -58,7 +60,8 @@ impl UserTable {
             file_set_by_scope.insert(listener.scope.clone().into_bytes(), number);
         }
 
-        let entries = load_entries(settings, file_sets)?;
+        let mut skipped_entries = Vec::new();
+        let entries = load_entries(settings, file_sets, &mut skipped_entries)?;
 
         let names = settings
             .users
@@ -69,6 +72,7 @@ impl UserTable {
             has_guest: settings.guest,
             entries,
             file_set_by_scope,
+            skipped_entries,
             loopback_only: settings
                 .loopback_users
                 .iter()
@@ -117,6 +121,12 @@ impl UserTable {
         let is_unusable =
             |entry: &&Entry| matches!(entry, Entry::File(user) if user.has_unusable_hash());
         self.entries.values().filter(is_unusable).count()
+    }
+
+    /// Describes the entries of dynamic security files that are not applied.
+    #[doc(hidden)]
+    pub fn skipped_entries(&self) -> &[String] {
+        &self.skipped_entries
     }
 
     /// Whether only the files of other listeners define this user.
@@ -199,10 +209,11 @@ impl UserTable {
 fn load_entries(
     settings: &Settings,
     file_sets: Vec<&Settings>,
+    skipped: &mut Vec<String>,
 ) -> Result<BTreeMap<Vec<u8>, Entry>, String> {
     let mut file_users = BTreeMap::<_, FileUser>::new();
     for (number, file_set) in file_sets.into_iter().enumerate() {
-        for (name, login) in files::read(settings, file_set)? {
+        for (name, login) in files::read(settings, file_set, skipped)? {
             file_users.entry(name).or_default().add(number, login);
         }
     }
