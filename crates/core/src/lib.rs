@@ -138,9 +138,9 @@ pub use self::{
         HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, ImportTarget, ImportedLine,
         InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView, PauseError, PresenceEvent,
         PublishInterceptors, QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry,
-        ReplayedMessage, ResumedSessionClient, RetainedLevel, ShardRules, TemporaryQueue,
-        TransferOutcome, TransferSource, TransferTarget, TransientIdentity, UnackedLimits,
-        UnackedUsage, batch_split_fact, is_resume_fact,
+        ReplayedMessage, ResumedSessionClient, RetainedLevel, SessionQueueLimits, ShardRules,
+        TemporaryQueue, TransferOutcome, TransferSource, TransferTarget, TransientIdentity,
+        UnackedLimits, UnackedUsage, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -137,6 +137,7 @@ pub struct Node {
     pub(crate) audit: crate::audit::state::AuditState,
     pub discards: crate::monitoring::discards::DiscardLog,
     pub unapplied_configuration: Mutex<crate::monitoring::configuration::UnappliedConfiguration>,
+    pub(crate) vhost_settings: watch::Sender<reloads::VhostSettings>,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Arc<Mutex<Option<Arc<crate::auth::topic_rules::TopicRules>>>>,
     /// Notified when ingest rules, leaderships or placements change, or a virtual host is deleted.

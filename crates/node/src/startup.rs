@@ -13,6 +13,7 @@ mod threads;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 
+use crate::driver::reloads::VhostSettings;
 use crate::driver::shards::Shards;
 use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
@@ -105,6 +106,7 @@ impl Startup {
         *users.topic_access.rules.lock() = topic_rules;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
         let shard_settings = shards::shard_settings(&settings, &pager)?;
+        let vhost_settings = watch::Sender::new(VhostSettings::new(&settings));
 
         let (journal, shards, cluster) = if let Some((peers, runtime)) = member {
             // A member starts without shards, and adds one whenever it becomes a leader.
@@ -174,6 +176,7 @@ impl Startup {
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
             unapplied_configuration: parking_lot::Mutex::default(),
+            vhost_settings,
             link_sources: parking_lot::Mutex::default(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),

@@ -93,6 +93,8 @@ fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
             Arc::clone(&shard),
         ));
     }
+    // A reload may have missed a virtual host that was starting.
+    shard.update_session_limits(node);
     tasks.spawn(sys_topics::publish_loop(Arc::clone(node), shard));
     tasks
 }

@@ -13,7 +13,7 @@ use menzil_base::config::{self, Anonymous, FileKind, Listener, Protocol, Setting
 use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
-use menzil_node::driver::reloads::{ReloadOutcome, Reloaded};
+use menzil_node::driver::reloads::{self, ReloadOutcome, Reloaded};
 
 use self::changes::Changes;
 use self::successors::{Succession, is_on, limit_anonymous_access};
@@ -185,6 +185,7 @@ async fn try_reload(
     node.tls.replace(tls);
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
+    reloads::apply_to_vhosts(node, &settings);
     for (name, service) in serving.services() {
         if let Some(listener) = listeners.get(name) {
             service.reload(listener, rules.clone());

@@ -132,7 +132,7 @@ fn advice(reason: Reason, setting: &str) -> String {
             return format!(
                 "Reconnect the client without a clean start, or make it read faster. If it will \
                  not return, delete the session, with the messages that it holds. Otherwise raise \
-                 `{setting}`. {RESTART_WARNING}"
+                 `{setting}`, and run `menzil ctl reload`."
             );
         }
         Reason::SessionExpiry | Reason::RetainedTopics | Reason::RetainedBytes => {

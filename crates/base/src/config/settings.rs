@@ -333,15 +333,15 @@ declare_settings! {
     /// Maximum session expiry interval, in seconds; `u32::MAX` allows sessions that never expire.
     mqtt_session_expiry_max: u32 = u32::MAX, Rule::Number(0, 4_294_967_295);
     /// Maximum messages queued in an MQTT session.
-    mqtt_session_messages_max: u64 = 100_000, Rule::Number(1, 1 << 32);
+    mqtt_session_messages_max: u64 = 100_000, Rule::Number(1, 1 << 32), Reloadable;
     /// Maximum size of a session's queued payloads, topics and properties.
-    mqtt_session_bytes_max: Size = Size::mib(1024), Rule::Bytes(1, 1024 * GIB);
+    mqtt_session_bytes_max: Size = Size::mib(1024), Rule::Bytes(1, 1024 * GIB), Reloadable;
     /// Action when a session is full: `drop-oldest`, `drop-newest`, or `disconnect`, which drops
     /// the newest message and closes the connection.
     mqtt_session_limit: SessionLimit = SessionLimit::DropOldest,
         Rule::OneOf(&["drop-oldest", "drop-newest", "disconnect"]);
     /// Whether QoS 0 messages are queued in memory for offline clients.
-    mqtt_queue_qos0: bool = false, Rule::Boolean;
+    mqtt_queue_qos0: bool = false, Rule::Boolean, Reloadable;
     /// How a shared subscription picks a member: `round-robin`, `least-in-flight` or `sticky`.
     mqtt_shared_strategy: SharedStrategy = SharedStrategy::RoundRobin,
         Rule::OneOf(&["round-robin", "least-in-flight", "sticky"]);
@@ -350,7 +350,7 @@ declare_settings! {
     /// Maximum number of retained messages.
     mqtt_retained_max: u64 = 10_000_000, Rule::Number(0, 1 << 32);
     /// Seconds between updates of the `$SYS/` topics; 0 disables them.
-    mqtt_sys_interval_seconds: u64 = 10, Rule::Number(0, 86_400);
+    mqtt_sys_interval_seconds: u64 = 10, Rule::Number(0, 86_400), Reloadable;
     /// Whether MQTT clients' arrivals and departures are published under `$SYS/brokers/`.
     mqtt_presence: bool = false, Rule::Boolean;
     /// Maximum total size of retained messages.

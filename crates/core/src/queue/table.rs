@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use menzil_model::QueueId;
 
-use super::{DormantSession, Queue};
+use super::{DormantSession, Queue, Settings};
 use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 
 /// The number of offline sessions that stay resident after they were created or rebuilt.
@@ -246,6 +246,26 @@ impl QueueTable {
             .values()
             .map(QueueOrCopy::Queue)
             .chain(dormant)
+    }
+
+    /// Gives all MQTT sessions new settings, and leaves the dormant ones dormant.
+    pub(crate) fn set_session_settings(&mut self, settings: &Arc<Settings>) {
+        for slot in self
+            .dormant
+            .iter_mut()
+            .flatten()
+            .flat_map(|slot| slot.as_mut())
+        {
+            slot.copy.take();
+            slot.session.settings = Arc::clone(settings);
+        }
+        for id in self.non_dormant_ids() {
+            if let Some(queue) = self.get_mut(&id)
+                && queue.role.session().is_some()
+            {
+                queue.settings = Arc::clone(settings);
+            }
+        }
     }
 
     /// Returns the IDs of all queues except dormant sessions.

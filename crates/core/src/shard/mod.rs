@@ -109,7 +109,7 @@ pub use replication::handoff::{
 };
 pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::{DepartureReason, EventSubscriber, PresenceEvent, ReceiveLimits};
-pub use session::{Permitted, ResumedSessionClient, SessionClient};
+pub use session::{Permitted, ResumedSessionClient, SessionClient, SessionQueueLimits};
 pub use session::{
     RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
     SessionSummary, SharedStrategy,

@@ -1,7 +1,14 @@
-//! Requests to reload the settings, which the server's main task answers.
+//! Requests to reload the settings, which the server's main task answers, and the reloaded settings of
+//! virtual hosts.
 
+use std::time::Duration;
+
+use menzil_base::config::Settings;
+use menzil_core::SessionQueueLimits;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+
+use super::Node;
 
 /// The result of a reload, or why it has failed.
 pub type ReloadOutcome = Result<Reloaded, String>;
@@ -40,5 +47,35 @@ impl Reloads {
                 return waiting;
             }
         }
+    }
+}
+
+/// The reloadable settings that virtual hosts apply.
+#[derive(Clone, Copy)]
+pub(crate) struct VhostSettings {
+    pub(crate) session_limits: SessionQueueLimits,
+    pub(crate) sys_interval: Duration,
+}
+
+impl VhostSettings {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            session_limits: SessionQueueLimits {
+                messages_max: settings.mqtt_session_messages_max,
+                bytes_max: settings.mqtt_session_bytes_max.0,
+                queue_qos0: settings.mqtt_queue_qos0,
+            },
+            sys_interval: Duration::from_secs(settings.mqtt_sys_interval_seconds),
+        }
+    }
+}
+
+/// Applies reloaded settings to the present virtual hosts, and keeps them for later ones.
+#[doc(hidden)]
+pub fn apply_to_vhosts(node: &Node, settings: &Settings) {
+    node.vhost_settings
+        .send_replace(VhostSettings::new(settings));
+    for shard in node.shards.all() {
+        shard.update_session_limits(node);
     }
 }

@@ -312,6 +312,13 @@ impl ShardDriver {
         (summary, counters, queues)
     }
 
+    /// Applies the limits of MQTT sessions that were last loaded.
+    pub(crate) fn update_session_limits(&self, node: &Node) {
+        let mut state = self.state.lock();
+        let limits = node.vhost_settings.borrow().session_limits;
+        state.shard.set_session_limits(limits);
+    }
+
     /// Returns the statistics of the MQTT sessions, the counters and the number of retained topics.
     pub(crate) fn session_stats(&self) -> (SessionStats, Counters, u64) {
         let mut stats = SessionStats::default();

@@ -97,6 +97,7 @@ impl Shards {
             .pop_first()
             .unwrap_or_else(|| self.next_shard_id());
         let mut shard = Shard::new(self.settings.clone());
+        shard.set_session_limits(node.vhost_settings.borrow().session_limits);
         let progress = node.log.commit_progress(id);
         shard.start(
             node.clock.now_ms(),

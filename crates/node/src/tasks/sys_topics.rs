@@ -11,14 +11,23 @@ use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 /// Publishes the tree at the configured interval until the server stops.
 pub(crate) async fn publish_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
-    let interval = Duration::from_secs(node.settings.mqtt_sys_interval_seconds);
-    if interval.is_zero() {
-        return;
-    }
+    let mut settings = node.vhost_settings.subscribe();
     let mut tree = Tree::default();
-    tree.publish(&node, &shard);
-    while let Some(_timer_guard) = node.wait_for_next_run(interval).await {
-        tree.publish(&node, &shard);
+    loop {
+        let interval = settings.borrow_and_update().sys_interval;
+        let publishing = async {
+            if interval.is_zero() {
+                return node.stopped().await;
+            }
+            tree.publish(&node, &shard);
+            while let Some(_timer_guard) = node.wait_for_next_run(interval).await {
+                tree.publish(&node, &shard);
+            }
+        };
+        tokio::select! {
+            () = publishing => return,
+            _ = settings.wait_for(|new| new.sys_interval != interval) => {}
+        }
     }
 }
 

@@ -147,6 +147,35 @@ def test_new_connections_get_the_reloaded_limits(node, ports):
     assert [is_admitted(server.mqtt_port, client_id=name) for name in ("", "named")] == [False, True]
 
 
+def test_existing_sessions_get_the_reloaded_limits(node, ports):
+    def conf(limit, more=""):
+        return f"{listener(ports[0], True)}max_queued_messages {limit}\n{more}"
+
+    def queued():
+        return [server.api().get(f"mqtt/sessions/%2F/s{number}")["queued"] for number in (0, 599)]
+
+    server = node(conf(2, "sys_interval 0\n"), guest="true")
+    port = server.mqtt_port
+    # Only the most recent offline sessions stay resident.
+    for number in range(600):
+        session = resume(port, f"s{number}")
+        session.subscribe(("t", 1))
+        session.disconnect()
+    publisher, watcher = connect(port), connect(port)
+    watcher.subscribe(("$SYS/broker/version", 0))
+    publisher.publish_all([("t", b"")] * 3)
+    assert queued() == [2, 2]
+
+    assert "restart" not in server.reload(conf(5, "queue_qos0_messages true\n"))
+    assert watcher.message().topic == "$SYS/broker/version"
+    publisher.publish("t", b"", 0)
+    publisher.publish("t", b"", 1)
+    assert queued() == [4, 4]
+    server.reload(conf(1))
+    publisher.publish("t", b"", 1)
+    assert queued() == [4, 4]
+
+
 def test_guest_stays_local_while_a_listener_waits_for_its_new_address(node, ports):
     def is_admitted_from_afar():
         sock = socket.create_connection((HOST, ports[0]))

@@ -181,7 +181,7 @@ impl Shard {
 
 impl SessionSettings {
     /// Returns the settings of a session's queue.
-    fn queue_settings(&self) -> Settings {
+    pub(super) fn queue_settings(&self) -> Settings {
         Settings {
             length_max: Some(self.messages_max),
             bytes_max: Some(self.bytes_max),

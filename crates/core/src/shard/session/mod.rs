@@ -16,6 +16,7 @@ mod fast_path;
 mod handoff;
 mod idle;
 mod import;
+mod limits;
 mod manage;
 mod message;
 mod open;
@@ -60,6 +61,7 @@ pub use assign::SharedStrategy;
 pub(crate) use bridge::{
     Subscribers, has_retain_header, may_amqp_publish_to_topic, with_mqtt_metadata,
 };
+pub use limits::SessionQueueLimits;
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
 pub(crate) use message::message_with_amqp_fields;
 pub use presence::{DepartureReason, PresenceEvent};

@@ -131,6 +131,8 @@ pub(crate) fn start_shard(
     now_ms: u64,
     log: &mut dyn Log,
 ) -> Option<Vec<MovedClient>> {
+    let limits = node.vhost_settings.borrow().session_limits;
+    shard.set_session_limits(limits);
     let handoff = node.moves.handoffs.lock().remove(&leadership.group);
     let Some(handoff) = handoff.filter(|handoff| handoff.position == leadership.previous_log_end)
     else {

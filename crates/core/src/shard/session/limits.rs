@@ -1,0 +1,44 @@
+//! Changes the limits of MQTT sessions in a running shard. A change drops no message by itself.
+
+use std::sync::Arc;
+
+use crate::policy::effective_queue_settings;
+use crate::shard::Shard;
+
+/// The settings of [`SessionSettings`](super::SessionSettings) that can change after the start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionQueueLimits {
+    /// The most messages that wait in a session or a shared subscription.
+    pub messages_max: u64,
+    /// The same in bytes.
+    pub bytes_max: u64,
+    /// Whether an offline session keeps QoS 0 messages.
+    pub queue_qos0: bool,
+}
+
+impl Shard {
+    /// Applies the limits to all sessions and shared subscriptions.
+    #[doc(hidden)]
+    pub fn set_session_limits(&mut self, limits: SessionQueueLimits) {
+        let settings = &mut self.settings.sessions;
+        settings.queue_qos0 = limits.queue_qos0;
+        if settings.messages_max == limits.messages_max && settings.bytes_max == limits.bytes_max {
+            return;
+        }
+        settings.messages_max = limits.messages_max;
+        settings.bytes_max = limits.bytes_max;
+
+        let queue_settings = Arc::new(settings.queue_settings());
+        self.queues.by_id.set_session_settings(&queue_settings);
+        self.sessions.queue_settings = Some(queue_settings);
+        for id in self.queues.by_id.non_dormant_ids() {
+            if let Some(queue) = self.queues.by_id.get_mut(&id)
+                && let Some(filter) = queue.role.shared_subscription_filter()
+            {
+                queue.definition.arguments = settings.shared_queue_arguments(filter);
+                queue.settings =
+                    Arc::new(effective_queue_settings(&queue.definition, &self.policies));
+            }
+        }
+    }
+}
