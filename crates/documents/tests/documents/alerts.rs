@@ -223,6 +223,49 @@ fn excursions_and_their_feed_are_exact_in_any_order_of_arrival(store: &Store) {
     }
 }
 
+#[test]
+fn late_readings_among_evenly_spaced_ones_add_no_excursion() {
+    for seed in 0..24 {
+        let mut dice = fastrand::Rng::with_seed(seed);
+        let directory = TempDir::new().unwrap();
+        let mut collection =
+            Collection::new(&Store::sqlite(directory.path()), Condition::Above(8.0), 300);
+        let mut arrivals = Vec::new();
+        for device in 0..12 {
+            let late_percent = dice.choice([1, 5, 20]).unwrap();
+            let interval = dice.choice([MINUTE, MINUTE / 6]).unwrap();
+            let mut is_warm = false;
+            for number in 0..300 {
+                is_warm ^= dice.u8(0..100) < 3;
+                let value = if is_warm { dice.i32(9..900) } else { 4 };
+                let delay = if dice.u8(0..100) < late_percent {
+                    dice.i64(0..40)
+                } else {
+                    0
+                };
+                let reading = (device, START + number * interval, value);
+                arrivals.push((START + (number + delay).min(299) * interval, reading));
+            }
+        }
+        arrivals.sort_by_key(|(arrival, _)| *arrival);
+        // The readings arrive either at once or as a backlog.
+        let earliest = dice.choice([START, NOW]).unwrap();
+        for batch in arrivals.chunks(dice.choice([7, 60, 900]).unwrap()) {
+            let readings: Vec<_> = batch.iter().map(|(_, reading)| *reading).collect();
+            collection.append(batch.last().unwrap().0.max(earliest), &readings);
+        }
+        let readings: Vec<_> = arrivals.iter().map(|(_, reading)| *reading).collect();
+        let expected = model(&readings);
+        let mut found = collection.outlines();
+        assert!(
+            expected.iter().all(|one| found.contains(one)),
+            "seed {seed}"
+        );
+        found.retain(|one| !expected.contains(one));
+        assert_eq!(found, [], "seed {seed}");
+    }
+}
+
 test_on_both_sinks!(an_excursion_among_deleted_documents_is_approximate);
 fn an_excursion_among_deleted_documents_is_approximate(store: &Store) {
     let mut collection = Collection::new(store, Condition::Below(2.0), 0);

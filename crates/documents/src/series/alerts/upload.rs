@@ -50,6 +50,12 @@ pub(super) struct Upload {
     regular_count: i64,
     /// The longest time that enough evenly spaced readings span.
     regular_ms: i64,
+    /// The peak of the last evenly spaced readings.
+    #[serde(default)]
+    regular_peak: f64,
+    /// The readings that span `regular_ms`.
+    #[serde(default)]
+    longest: Option<Stretch>,
     /// The part of the span that is taken for corrections of the clock.
     stepped_ms: i64,
     /// Whether a reading in range has arrived since the first reading.
@@ -59,6 +65,14 @@ pub(super) struct Upload {
     #[serde(default)]
     pub(super) mixing: Mixing,
     pub(super) report: Report,
+}
+
+/// Evenly spaced readings.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Stretch {
+    /// The times of the last reading and of one in the middle.
+    times: [i64; 2],
+    peak: f64,
 }
 
 /// Whether a backlog in range, whose times were replaced, has arrived among current readings.
@@ -94,6 +108,8 @@ impl Upload {
             interval: 0,
             regular_count: 1,
             regular_ms: 0,
+            regular_peak: first.value,
+            longest: None,
             stepped_ms: 0,
             is_interrupted: false,
             is_doubtful,
@@ -154,9 +170,10 @@ impl Upload {
         } else if time > span.last.time {
             span.last = reading;
         }
+        let was_covered = self.report == Report::Covered;
         if condition.is_beyond(reading.value, span.peak.value) {
             span.peak = reading;
-            if self.report == Report::Covered {
+            if was_covered {
                 self.report = Report::None;
             }
         }
@@ -173,7 +190,12 @@ impl Upload {
             // The reading may lie in what seemed to be a step.
             self.stepped_ms = (self.stepped_ms - self.interval.abs().min(-gap)).max(0);
         }
-        self.record_interval(time - self.newest.time);
+        if was_covered && !self.is_doubtful {
+            // Only further evenly spaced readings can need a report.
+            self.regular_ms = 0;
+            self.longest = None;
+        }
+        self.record_interval(reading, condition);
         self.newest = reading;
         self.is_newest_doubtful = is_doubtful;
         self.is_doubtful |= is_doubtful;
@@ -203,15 +225,20 @@ impl Upload {
             .then(|| [time, time - (self.regular_count - 1) * self.interval / 2])
     }
 
-    fn record_interval(&mut self, interval: i64) {
+    fn record_interval(&mut self, reading: Reading, condition: Condition) {
+        let interval = reading.time - self.newest.time;
         if interval == 0 {
             return;
         }
         if (interval - self.interval).abs() >= self.interval.abs() / 2 {
             self.interval = interval;
             self.regular_count = 1;
+            self.regular_peak = self.newest.value;
         }
         self.regular_count += 1;
+        if condition.is_beyond(reading.value, self.regular_peak) {
+            self.regular_peak = reading.value;
+        }
         let is_regular = if self.newest.id / 1000 - self.newest.time >= UNSET_AGE_MS_MIN {
             self.regular_count >= UNSET_REGULAR_COUNT_MIN
                 && self.interval.abs() <= UNSET_INTERVAL_MS_MAX
@@ -219,10 +246,13 @@ impl Upload {
             self.regular_count >= REGULAR_COUNT_MIN
                 && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
         };
-        if is_regular {
-            self.regular_ms = self
-                .regular_ms
-                .max((self.regular_count - 1) * self.interval.abs());
+        let length = (self.regular_count - 1) * self.interval;
+        if is_regular && length.abs() > self.regular_ms {
+            self.regular_ms = length.abs();
+            self.longest = Some(Stretch {
+                times: [reading.time, reading.time - length / 2],
+                peak: self.regular_peak,
+            });
         }
     }
 
@@ -269,6 +299,17 @@ impl Upload {
 
     /// Whether another run reaches this peak, and has readings with these times or from these arrivals.
     pub(super) fn is_covered_by(&self, other: &Span, condition: Condition) -> bool {
+        let has_time = |time: &i64| (other.first.time..=other.last.time).contains(time);
+        // With usable times, only the evenly spaced readings make it an excursion. The others may be
+        // late readings of another run.
+        if !self.is_doubtful
+            && self.mixing != Mixing::Certain
+            && let Some(Stretch { times, peak }) = self.longest
+            && times.iter().all(has_time)
+            && !condition.is_beyond(peak, other.peak.value)
+        {
+            return true;
+        }
         if condition.is_beyond(self.span.peak.value, other.peak.value) {
             return false;
         }
@@ -279,9 +320,7 @@ impl Upload {
             && other.end.is_some()
             && other.last.id != self.newest.id
         {
-            return times
-                .iter()
-                .all(|time| (other.first.time..=other.last.time).contains(time));
+            return times.iter().all(has_time);
         }
         let ids = || other.readings_out_of_range().map(|reading| reading.id);
         (ids().any(|id| id >= self.first_id) && ids().any(|id| id <= self.newest.id))

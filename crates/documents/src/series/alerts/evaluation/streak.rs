@@ -1,8 +1,9 @@
 //! Raises an alert when late readings keep arriving out of range, whatever their times are.
 //!
 //! A *streak* is a run in the order and with the times of arrival. It begins with a late reading,
-//! and ends with the next reading in range, or once another run of its series is firing. It has no
-//! effect on those other runs, so the excursions in a backlog remain exact.
+//! and ends with the next reading in range, or once another run of its series is firing. Before it
+//! fires, it also ends with a reading that is later than all others. It has no effect on the other
+//! runs, so the excursions in a backlog remain exact.
 
 use std::collections::HashSet;
 
@@ -25,6 +26,8 @@ pub(super) struct Streak<'a> {
     open: Vec<Run>,
     /// The readings after this id are late.
     latest_id: i64,
+    /// The reading that is later than all others.
+    current_id: Option<i64>,
 }
 
 impl<'a> Check<'a> {
@@ -45,6 +48,7 @@ impl<'a> Check<'a> {
             definition: self.definition,
             open,
             latest_id: latest.map_or(i64::MAX, |reading| reading.id),
+            current_id: self.clock.latest.map(|reading| reading.id),
         })
     }
 }
@@ -75,7 +79,12 @@ impl Streak<'_> {
         let mut runs = Vec::new();
         for mut reading in readings {
             reading.time = reading.id / 1000;
-            if !is_reported && self.definition.condition.is_out_of_range(reading.value) {
+            let is_overtaken =
+                self.current_id == Some(reading.id) && !self.open.iter().any(Run::is_firing);
+            if !is_reported
+                && !is_overtaken
+                && self.definition.condition.is_out_of_range(reading.value)
+            {
                 self.extend(reading, alerts);
                 continue;
             }

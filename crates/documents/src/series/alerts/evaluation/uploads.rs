@@ -149,7 +149,12 @@ impl Uploads<'_> {
         };
         if let Some(mut run) = self.report(&mut upload, others, reports, alerts) {
             let must_end = run.span.end.is_some() || others.iter().any(|span| span.end.is_none());
-            run.update(upload.span(must_end), true, alerts);
+            // Each change of an ended report would interrupt the alert of the series' own run.
+            let has_taken_over =
+                |span: &Span| span.end.is_none() && span.last.id == upload.newest.id;
+            if !(run.is_excursion && run.span.end.is_some() && others.iter().any(has_taken_over)) {
+                run.update(upload.span(must_end), true, alerts);
+            }
             runs.push(run);
             self.is_kept = true;
         }
