@@ -43,6 +43,9 @@ pub(crate) struct Finding {
     /// The MQTT client that the text names, if `object_type` does not identify it.
     #[serde(skip)]
     pub(crate) client_id: Option<String>,
+    /// Whether it is about this node's file of a virtual host, which another node may lead.
+    #[serde(skip)]
+    pub(crate) is_of_local_file: bool,
 }
 
 /// Findings of equal severity are listed in this order.
@@ -159,6 +162,7 @@ impl Finding {
             connection: None,
             link: None,
             client_id: None,
+            is_of_local_file: false,
         }
     }
 

@@ -301,7 +301,7 @@ fn key_of(finding: &Finding, object_type: &str) -> Key {
 
 /// A damaged file is an alert of its node, because the leader of its virtual host does not find it.
 fn vhost_of(finding: &Finding) -> Option<&String> {
-    if finding.kind == Kind::CollectionDamage {
+    if finding.is_of_local_file {
         return None;
     }
     finding.vhost.as_ref()

@@ -84,12 +84,15 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
                 ),
             ),
         };
-        let finding = Finding::new(
-            Kind::CollectionDamage,
-            &text_of(vhost.as_bytes()),
-            text,
-            fix,
-        );
+        let finding = Finding {
+            is_of_local_file: true,
+            ..Finding::new(
+                Kind::CollectionDamage,
+                &text_of(vhost.as_bytes()),
+                text,
+                fix,
+            )
+        };
         report.add(
             Audience::VirtualHost(vhost),
             finding.serious_if(damage.is_some()),

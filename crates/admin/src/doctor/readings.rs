@@ -55,7 +55,8 @@ fn lost_documents_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
         quoted(name)
     );
     let fix = "Recover the documents from the previous database, or publish their messages again. \
-               Synchronous replication in PostgreSQL prevents such a gap. This finding ends after an hour.";
+               Synchronous replication in PostgreSQL prevents such a gap. This finding ends after an hour, \
+               or at a restart or a change of leader.";
     Some(Finding::new(Kind::CollectionDamage, name, text, fix.to_owned()).serious_if(true))
 }
 
