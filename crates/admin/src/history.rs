@@ -239,7 +239,9 @@ pub(crate) async fn sample_loop(
                 history.growth_per_minute(Key::Queue(shard, queue))
             });
         };
+        node.alarms.is_sampling.store(true, Relaxed);
         let _ = tokio::task::spawn_blocking(sample).await;
+        node.alarms.is_sampling.store(false, Relaxed);
         drop(sampling);
 
         // `calendar_offset_ms` converts the calendar time back to the node's own clock.

@@ -82,7 +82,7 @@ pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
     BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, PerResource, Pressure,
-    QuotaUsage, Resource, Stage, Weights,
+    QUEUE_MEMORY_BYTES, QuotaUsage, Resource, Stage, Survey, Weights,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
-use menzil_core::{BacklogKind, BacklogName, QueueView, Resource};
+use menzil_core::{BacklogKind, BacklogName, QUEUE_MEMORY_BYTES, QueueView, Resource};
 use menzil_ingest::Ingest;
 use menzil_model::{Map, Name};
 use menzil_node::driver::Node;
@@ -27,6 +27,9 @@ const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 /// A volume should have room for this many segments of the journal.
 const SEGMENTS_MIN: u64 = 8;
 
+/// From this number on, the queues of a virtual host are named together.
+const MANY_QUEUES: u64 = 1000;
+
 /// A smaller backlog is listed only if it is a queue.
 const BACKLOG_BYTES_MIN: u64 = 1 << 20;
 
@@ -42,6 +45,7 @@ pub(super) struct LargestQueues {
     is_collecting: bool,
     by_memory: Vec<(u64, String)>,
     by_disk: Vec<(u64, String)>,
+    queue_counts: Map<Name, u64>,
 }
 
 impl LargestQueues {
@@ -50,11 +54,16 @@ impl LargestQueues {
             is_collecting: node.alarms.is_near_limit() || node.alarms.has_capacity_alarm(),
             by_memory: Vec::new(),
             by_disk: Vec::new(),
+            queue_counts: Map::default(),
         }
     }
 
     pub(super) fn observe(&mut self, vhost: &Name, queue: &QueueView) {
-        if !self.is_collecting || queue.ready + queue.unsettled == 0 {
+        if !self.is_collecting {
+            return;
+        }
+        *self.queue_counts.entry(vhost.clone()).or_default() += 1;
+        if queue.ready + queue.unsettled == 0 {
             return;
         }
         let noun = if queue.stream.is_some() {
@@ -125,6 +134,14 @@ impl LargestQueues {
     /// Returns the queues, sessions and connections that use the most memory.
     fn largest_in_memory(&self, node: &Node) -> Vec<(u64, String)> {
         let mut largest = self.by_memory.clone();
+        for (vhost, count) in &self.queue_counts {
+            if *count >= MANY_QUEUES {
+                insert_if_largest(&mut largest, count * QUEUE_MEMORY_BYTES, || {
+                    let queues = format_count(*count, "queue");
+                    format!("the {queues} in {} without their messages", quoted(vhost))
+                });
+            }
+        }
         for shard in node.shards.all() {
             let bytes = shard.offline_session_memory_bytes();
             if bytes >= BACKLOG_BYTES_MIN {
@@ -274,7 +291,8 @@ fn report_alarm(
 }
 
 const MEMORY_FIX: &str = "Consume the largest queues, or add memory. Purging a queue is faster, \
-                          and deletes its messages.";
+                          and deletes its messages. Delete unused queues if there are thousands; \
+                          the policy key `expires` and the limit `max-queues` prevent that.";
 const LOW_WATERMARK_FIX: &str = "Consume the largest queues; purging them is faster, and deletes \
     their messages. If the machine has memory to spare, raise the watermark: `menzil ctl \
     set_vm_memory_high_watermark 0.8` (`memory_high_watermark` in the configuration).";

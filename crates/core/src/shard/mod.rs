@@ -85,7 +85,7 @@ pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use monitoring::view::{ChannelView, ConsumerView, QueueView};
 pub use monitoring::{
     BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, PerResource, Pressure,
-    QuotaUsage, Resource, Stage, Weights,
+    QUEUE_MEMORY_BYTES, QuotaUsage, Resource, Stage, Survey, Weights,
 };
 pub use monitoring::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,

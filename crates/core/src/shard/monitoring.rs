@@ -56,7 +56,7 @@ use crate::shard::queues::Queues;
 use crate::statistics::Traffic;
 use backlog::{BacklogId, Measurement};
 
-pub use backlog::{BacklogKind, BacklogName};
+pub use backlog::{BacklogKind, BacklogName, QUEUE_MEMORY_BYTES};
 pub use blocks::BlockReason;
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
@@ -71,6 +71,7 @@ pub use progress::ConsumerProgress;
 pub use review::{BacklogReview, BlockedBacklog, QuotaUsage};
 pub use sample::UnroutableSample;
 pub(crate) use story::{DeliveryRecipient, RECORDING_COST_STEPS, TraceCandidate};
+pub use survey::Survey;
 pub use unroutable::{
     CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,
 };

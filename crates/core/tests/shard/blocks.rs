@@ -8,7 +8,7 @@ mod sharing;
 
 use menzil_core::{
     BacklogReview, Body, PendingPublish, Pressure, PublishRef, Request, ShardSettings, Stage,
-    Weights,
+    Survey, Weights,
 };
 use menzil_model::{ConnectionId, Properties, Value};
 
@@ -429,6 +429,48 @@ fn ever_new_queues_with_one_message_each_are_stopped() {
     assert!(matches!(stopped_at, Some(32..=48)), "{stopped_at:?}");
     assert!(may_publish(&mut world, publisher, "polled"));
     assert!(may_publish_bytes(&mut world, publisher, "small", 100));
+}
+
+#[test]
+fn ever_new_queues_are_stopped_for_their_own_memory() {
+    let pressure = Pressure {
+        disk: Stage::Normal,
+        memory: Stage::Blocking {
+            headroom_bytes: 1 << 20,
+        },
+    };
+    let mut world = world_with(&["old"], pressure);
+    let publisher = ConnectionId(9);
+    let stopped_at = (0..300).find(|number| {
+        let queue = number.to_string();
+        world.declare(&queue);
+        review(&mut world);
+        let is_held = !may_publish_bytes(&mut world, publisher, &queue, 100);
+        world.publish("", &queue, "result");
+        is_held
+    });
+    assert!(matches!(stopped_at, Some(75..=130)), "{stopped_at:?}");
+    assert!(may_publish_bytes(&mut world, publisher, "old", 100));
+}
+
+#[test]
+fn small_backlogs_that_a_start_has_blocked_also_stop_new_ones() {
+    let mut world = world_with(&["new"], Pressure::default());
+    for number in 0..100 {
+        world.declare(&number.to_string());
+        feed(&mut world, &number.to_string(), 1);
+    }
+    world.shard.set_pressure(LOW_DISK);
+    assert_eq!(
+        world.shard.survey_backlogs(0, Survey::Abandoned).unwrap(),
+        []
+    );
+    for (queue, _) in world.shard.survey_backlogs(0, Survey::Small).unwrap() {
+        world.shard.block_backlog(queue, Survey::Small);
+    }
+    assert_eq!(review(&mut world).blocked_count, 100);
+    assert!(!may_publish(&mut world, ConnectionId(9), "new"));
+    assert!(may_publish_bytes(&mut world, ConnectionId(9), "new", 100));
 }
 
 #[test]

@@ -168,7 +168,7 @@ pub(super) const QUEUES: Columns = Columns {
              head_message_timestamp messages_persistent message_bytes_persistent messages_ram \
              messages_ready_ram messages_unacknowledged_ram message_bytes_ram disk_reads disk_writes \
              oldest_ready_seconds oldest_ready_is_lower_bound oldest_unacknowledged_seconds \
-             oldest_unacknowledged_is_lower_bound",
+             oldest_unacknowledged_is_lower_bound delivery_rate max_unacked limited_by",
 };
 pub(super) const UNRESPONSIVE_QUEUES: Columns = Columns {
     defaults: "name",

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_cluster::write_checkpoint_fact;
+use menzil_core::Shard;
 use menzil_journal::{CheckpointError, Space};
 use menzil_model::{Fact, ShardId};
 
@@ -109,7 +110,13 @@ fn update_size_estimate(node: &Node) -> u64 {
         .sum();
     let bytes = state_bytes + follower_bytes + node.catalog.checkpoint_bytes();
     node.journal.expect_checkpoint_bytes(bytes);
-    node.alarms.checkpoint_bytes.store(bytes, Relaxed);
+    let copy_bytes = node
+        .shards
+        .all()
+        .map(|shard| shard.inspect(Shard::checkpoint_copy_bytes))
+        .max();
+    let memory_bytes = bytes + copy_bytes.unwrap_or(0);
+    node.alarms.checkpoint_bytes.store(memory_bytes, Relaxed);
     state_bytes
 }
 

@@ -22,7 +22,7 @@ use menzil_base::config::Settings;
 use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_cluster::NodeId;
-use menzil_core::{Pressure, Stage};
+use menzil_core::{Pressure, Weights};
 use parking_lot::Mutex;
 
 use super::handoff_memory::HandoffMemory;
@@ -120,9 +120,13 @@ pub struct Alarms {
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
     pub(super) held_bytes: AtomicU64,
-    /// The estimated size of the checkpoints, which are encoded in memory.
+    /// The estimated memory that writing the checkpoints takes.
     pub(crate) checkpoint_bytes: AtomicU64,
     pub(crate) is_checkpointing: AtomicBool,
+    /// Whether the doctor and the history are copying the figures of all queues, which takes less
+    /// memory than a checkpoint.
+    #[doc(hidden)]
+    pub is_sampling: AtomicBool,
     /// The configured limits. The lock is held for a whole check, so that an older reading never
     /// overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
@@ -130,8 +134,10 @@ pub struct Alarms {
     pub(crate) is_throttling: AtomicBool,
     /// How close this node is to its alarms.
     pub(crate) pressure: Mutex<Pressure>,
-    /// The last report of each other node whose disk is near its limit.
-    pub(crate) replica_disks: Arc<Mutex<BTreeMap<NodeId, ReplicaDisk>>>,
+    /// The blocked backlogs of the last review.
+    pub(crate) known_weights: Mutex<Weights>,
+    /// The last report of each other node that is near its limit.
+    pub(crate) replica_pressure: Arc<Mutex<BTreeMap<NodeId, ReplicaPressure>>>,
     /// The number of snapshots that this node is sending.
     pub(crate) snapshot_count: AtomicU32,
     /// How many times publishers are charged for their journal records, to leave space for a snapshot.
@@ -141,9 +147,9 @@ pub struct Alarms {
     pub log_limiter: RateLimiter,
 }
 
-/// What another node has reported about its disk.
-pub(crate) struct ReplicaDisk {
-    pub(crate) stage: Stage,
+/// What another node has reported about its disk and memory.
+pub(crate) struct ReplicaPressure {
+    pub(crate) pressure: Pressure,
     pub(crate) write_charge_factor: u64,
     pub(crate) received_at: Instant,
     /// When the report was received, or its node was last found to be down.
@@ -161,10 +167,12 @@ impl Alarms {
             held_bytes: AtomicU64::new(0),
             checkpoint_bytes: AtomicU64::new(0),
             is_checkpointing: AtomicBool::new(false),
+            is_sampling: AtomicBool::new(false),
             watermarks: Mutex::new(Watermarks::new(settings)),
             is_throttling: AtomicBool::new(false),
             pressure: Mutex::default(),
-            replica_disks: Arc::default(),
+            known_weights: Mutex::default(),
+            replica_pressure: Arc::default(),
             snapshot_count: AtomicU32::new(0),
             write_charge_factor: AtomicU64::new(0),
             usage: Mutex::default(),

@@ -5,7 +5,7 @@
 mod backlogs;
 mod body_cache;
 pub(crate) mod journal;
-pub(crate) mod replica_disks;
+pub(crate) mod replica_pressure;
 mod snapshot_throttle;
 mod stages;
 mod subscribers;

@@ -1,6 +1,6 @@
 //! Estimates the size of a checkpoint, which holds a shard's durable state.
 
-use super::QUEUES_PER_SCAN;
+use super::{QUEUES_PER_SCAN, QueueSnapshot};
 use crate::mqtt::session_checkpoint_bytes;
 use crate::queue::{DormantSession, PauseChange, Queue};
 use crate::shard::Shard;
@@ -60,6 +60,13 @@ impl Shard {
             .map(DormantSession::checkpoint_bytes)
             .map(|bytes| bytes + USERS_BYTES);
         Some(bytes.chain(dormant).sum())
+    }
+
+    /// Estimates the memory of the copies of all queues, from which a checkpoint is written.
+    #[doc(hidden)]
+    pub fn checkpoint_copy_bytes(&self) -> u64 {
+        // The list is briefly held twice while it grows.
+        (2 * size_of::<QueueSnapshot>() * self.queues.by_id.slot_count()) as u64
     }
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.

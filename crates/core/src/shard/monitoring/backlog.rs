@@ -9,6 +9,8 @@ use crate::shard::session::Sessions;
 pub(super) const ENTRY_BYTES: u64 = 128;
 /// The approximate memory of an entry in a dormant session.
 pub(super) const DORMANT_ENTRY_BYTES: u64 = 16;
+/// The approximate memory of a queue apart from its messages.
+pub const QUEUE_MEMORY_BYTES: u64 = 3 << 10;
 /// A deduplication window of the default size is not counted, because it fills in any healthy queue.
 const IGNORED_KEYS: u64 = 100_000;
 /// The approximate size of a deduplication key in memory, and in two checkpoints.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use menzil_model::QueueId;
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Group, Measurement};
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Group, Measurement, QUEUE_MEMORY_BYTES};
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::offline::{Members, OfflineSessions, TRACKED_SESSIONS_MAX};
@@ -40,6 +40,8 @@ const EXHAUSTED_ROUTES_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     pub(super) pressure: Pressure,
+    /// The number of the first queue that was declared since a limit came near.
+    pub(super) first_new_queue: u64,
     /// What the last review knew of the node's blocked backlogs.
     pub(super) known: Weights,
     pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
@@ -69,6 +71,10 @@ pub(super) struct TrackedBacklog {
     pub(super) was_blocked: bool,
     /// Whether that was last for its part in a sum, and not for its weight alone.
     pub(super) was_blocked_jointly: bool,
+    /// Whether it is one of the many small backlogs that were blocked when the shard started.
+    pub(super) was_found: bool,
+    /// Whether it was declared near the limit, so that the queue itself counts as growth.
+    pub(super) is_new: bool,
     /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
@@ -145,6 +151,8 @@ impl TrackedBacklog {
             block: None,
             was_blocked: false,
             was_blocked_jointly: false,
+            was_found: false,
+            is_new: false,
             forwarded_bytes: 0,
             collection: None,
             pinned: None,
@@ -166,6 +174,9 @@ impl TrackedBacklog {
         }
         if let Some(pinned) = &mut self.pinned {
             measurement.disk_bytes += pinned.update(&measurement);
+        }
+        if self.is_new && !measurement.is_empty() && !measurement.is_consumed() {
+            measurement.memory_bytes += QUEUE_MEMORY_BYTES;
         }
         self.growth.update(&measurement);
     }
@@ -477,6 +488,14 @@ impl Blocks {
             && !self.tracked.contains_key(&BacklogId::Queue(id))
     }
 
+    /// Whether a queue is empty and was declared near the limit. An offline session is much smaller.
+    pub(super) fn is_new(&self, id: QueueId, measurement: &Measurement) -> bool {
+        id.number() >= self.first_new_queue
+            && !id.is_store()
+            && measurement.is_empty()
+            && !measurement.is_offline_session
+    }
+
     /// Like [`Self::track`], for a queue that may be a member of a group of offline sessions.
     fn track_queue(
         &mut self,
@@ -513,10 +532,11 @@ impl Blocks {
         if !self.pressure.is_near_limit() || (keeps_up && !self.tracked.contains_key(&id)) {
             return false;
         }
-        let tracked = self
-            .tracked
-            .entry(id)
-            .or_insert_with(|| TrackedBacklog::new(&measurement));
+        let is_new = matches!(id, BacklogId::Queue(queue) if self.is_new(queue, &measurement));
+        let tracked = self.tracked.entry(id).or_insert_with(|| TrackedBacklog {
+            is_new,
+            ..TrackedBacklog::new(&measurement)
+        });
         if matches!(id, BacklogId::Queue(queue) if queue.is_backlog()) {
             let share = CollectionShare {
                 database_bytes_min: self.database_bytes,

@@ -3,11 +3,13 @@
 use menzil_model::fact::Destination;
 use menzil_model::{ConnectionId, QueueId};
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, is_nearly_full};
+use super::backlog::{
+    BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, is_nearly_full,
+};
 use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
-use super::pressure::Stage;
+use super::pressure::{Resource, Stage};
 use super::stall::StallCredit;
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
@@ -257,16 +259,21 @@ impl Shard {
         }
     }
 
-    /// A backlog has no weight before it grows, so ever new ones could fill the disk with one message
-    /// each. So could those at their length limit that hold much less than the message.
+    /// A backlog has no weight before it grows, so ever new ones could fill the disk or the memory with
+    /// one message each. So could those at their length limit that hold much less than the message.
     fn block_of_first_message(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let blocks = &self.monitoring.blocks;
         if blocks.blocked_count == 0 || id.is_backlog() {
             return None;
         }
-        let exemption = blocks
-            .known
-            .first_message_exemption(blocks.pressure.disk, bytes + ENTRY_BYTES)?;
+        let exemption_for = |resource, bytes| {
+            let known = &blocks.known;
+            let exemption = known.first_message_exemption(blocks.pressure, resource, bytes)?;
+            Some((resource, exemption))
+        };
+        let on_disk = exemption_for(Resource::Disk, bytes + ENTRY_BYTES);
+        let in_memory = exemption_for(Resource::Memory, bytes + QUEUE_MEMORY_BYTES);
+        on_disk.or(in_memory)?;
         let measurement = Measurement::of(&self.queues.by_id, id);
         let is_small = measurement.is_empty() || measurement.message_bytes < bytes / 2;
         let is_unused = measurement.removed_count == 0 && !measurement.has_reader;
@@ -274,13 +281,20 @@ impl Shard {
         let is_unmeasured_session = measurement.is_offline_session
             && !measurement.is_at_limit
             && !blocks.tracked.contains_key(&BacklogId::Queue(id));
-        if measurement.has_consumer || !(would_swell || is_unmeasured_session) {
+        let (resource, exemption) = if measurement.has_consumer {
             return None;
-        }
+        } else if on_disk.is_some() && (would_swell || is_unmeasured_session) {
+            on_disk?
+        } else if is_unused && blocks.is_new(id, &measurement) {
+            in_memory?
+        } else {
+            return None;
+        };
         let name = BacklogName::of(&self.queues.by_id, BacklogId::Queue(id))?;
         let reason = |name: &str| {
+            let resource = resource.name();
             block_reason(format!(
-                "low on disk: many backlogs are using up the space, and {name} has no consumer"
+                "low on {resource}: many backlogs are using up the space, and {name} has no consumer"
             ))
         };
         Some(PublishBlock {

@@ -13,7 +13,7 @@ const REDUCED_HEADROOM_BYTES_MIN: u64 = 4 << 20;
 pub enum Resource {
     /// Disk space, on any node that stores the virtual host.
     Disk,
-    /// The memory of the node that runs the shard.
+    /// Memory, on the node that runs the shard or on a follower.
     Memory,
 }
 
@@ -107,6 +107,9 @@ pub struct Weights {
     taken: PerResource<SizeSum>,
     /// The disk space that they had before.
     earlier_disk_bytes: u64,
+    /// The small backlogs whose whole size counts: on disk those that were blocked at a start, and in
+    /// memory the queues that were declared near the limit.
+    small: PerResource<SizeSum>,
     /// The size of the backlogs that have been blocked only together with others.
     joint_bytes: PerResource<u64>,
 }
@@ -162,6 +165,12 @@ impl Weights {
         }
     }
 
+    pub(super) fn add_small(&mut self, resource: Resource, bytes: u64) {
+        let sum = self.small.get_mut(resource);
+        sum.bytes += bytes;
+        sum.count += 1;
+    }
+
     pub(super) fn add_joint(&mut self, resource: Resource, bytes: u64) {
         *self.joint_bytes.get_mut(resource) += bytes;
     }
@@ -193,16 +202,25 @@ impl Weights {
 
     /// Returns who may still put a message of `bytes` into an empty backlog without a consumer, or
     /// `None` if everybody may. That ends when many backlogs have each taken about as much.
-    pub(super) fn first_message_exemption(&self, disk: Stage, bytes: u64) -> Option<Exemption> {
-        let taken = self.taken.disk;
-        if taken.count < Self::MANY_BACKLOGS || bytes < taken.bytes / taken.count / 2 {
-            None
-        } else if disk.blocks_weight(2 * taken.bytes) {
-            Some(Exemption::Nobody)
-        } else {
-            disk.blocks_weight(4 * taken.bytes)
-                .then_some(Exemption::Consuming)
-        }
+    pub(super) fn first_message_exemption(
+        &self,
+        pressure: Pressure,
+        resource: Resource,
+        bytes: u64,
+    ) -> Option<Exemption> {
+        let stage = *pressure.get(resource);
+        let exemption = |taken: SizeSum| {
+            if taken.count < Self::MANY_BACKLOGS || bytes < taken.bytes / taken.count / 2 {
+                None
+            } else if stage.blocks_weight(2 * taken.bytes) {
+                Some(Exemption::Nobody)
+            } else {
+                stage
+                    .blocks_weight(4 * taken.bytes)
+                    .then_some(Exemption::Consuming)
+            }
+        };
+        exemption(*self.taken.get(resource)).max(exemption(*self.small.get(resource)))
     }
 
     /// Returns the part that still applies after a review has blocked the heaviest backlogs.
@@ -212,6 +230,7 @@ impl Weights {
             blocked: self.blocked,
             taken: self.taken,
             earlier_disk_bytes: self.earlier_disk_bytes,
+            small: self.small,
             joint_bytes: self.joint_bytes,
             ..Self::default()
         }

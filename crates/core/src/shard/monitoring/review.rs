@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use menzil_model::QueueId;
 
 use super::backlog::{
-    BacklogId, BacklogKind, BacklogName, ENTRY_BYTES, Measurement, message_bytes,
+    BacklogId, BacklogKind, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES,
+    message_bytes,
 };
 use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
@@ -16,6 +17,8 @@ use crate::shard::{QUEUES_PER_SCAN, Shard};
 const BACKLOGS_PER_SLICE: usize = 250;
 /// The number of blocked backlogs that a review names.
 const NAMED_MAX: usize = 10;
+/// From this number of blocks on, a review blocks no new queue that is nearly empty.
+const TINY_BLOCKS_MAX: usize = 1000;
 /// A reached quota can spare queues below this size.
 const SPARED_QUEUE_BYTES_MAX: u64 = 256 << 10;
 
@@ -76,7 +79,11 @@ impl Shard {
     /// Sets how close memory and disk space are to their alarms. Blocks end at the next review.
     #[doc(hidden)]
     pub fn set_pressure(&mut self, pressure: Pressure) {
-        self.monitoring.blocks.pressure = pressure;
+        let blocks = &mut self.monitoring.blocks;
+        if !blocks.pressure.is_near_limit() {
+            blocks.first_new_queue = self.next_queue;
+        }
+        blocks.pressure = pressure;
         self.monitoring.update_flags();
     }
 
@@ -305,7 +312,12 @@ impl Shard {
         let Some(tracked) = blocks.tracked.get_mut(&id) else {
             return;
         };
-        if tracked.block_if_blamed(&self.queues.by_id, id, blocks.pressure, known) {
+        // A block would add much to the memory of such a queue. Further ones are stopped instead.
+        let is_tiny = tracked.is_new
+            && blocks.blocked_count >= TINY_BLOCKS_MAX
+            && blocks.pressure.disk == Stage::Normal
+            && tracked.growth.bytes(Resource::Memory) < 2 * QUEUE_MEMORY_BYTES;
+        if !is_tiny && tracked.block_if_blamed(&self.queues.by_id, id, blocks.pressure, known) {
             blocks.blocked_count += 1;
         }
         if let Some(block) = &tracked.block
@@ -313,6 +325,12 @@ impl Shard {
             && tracked.growth.is_drained
         {
             measured.add_blocked(block.resource, tracked.growth.own_bytes(block.resource));
+        }
+        if tracked.was_found {
+            measured.add_small(Resource::Disk, tracked.growth.own_bytes(Resource::Disk));
+        }
+        if tracked.is_new && !tracked.growth.is_drained {
+            measured.add_small(Resource::Memory, QUEUE_MEMORY_BYTES);
         }
         for resource in Resource::ALL {
             if tracked.was_blocked_jointly {

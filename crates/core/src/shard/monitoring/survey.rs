@@ -1,4 +1,4 @@
-//! Finds and blocks large backlogs before they receive another message (ADR 0022).
+//! Finds and blocks backlogs before they receive another message (ADR 0022).
 //!
 //! A backlog is normally blamed only once it has grown. With many backlogs, one more message for
 //! each of them can use up the remaining disk space.
@@ -11,11 +11,25 @@ use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::Resource;
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
+/// Smaller backlogs cost more to track than they take.
+const SMALL_BYTES_MIN: u64 = 4 << 10;
+
+/// The backlogs that a survey looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Survey {
+    /// Large ones that are being drained.
+    Drained,
+    /// Other large ones.
+    Abandoned,
+    /// Small ones that are not being drained.
+    Small,
+}
+
 impl Shard {
-    /// Returns the large backlogs that are being drained or are not, with their disk space, among the
-    /// [`QUEUES_PER_SCAN`] slots from `start`. Returns `None` past the last slot.
+    /// Returns such backlogs with their disk space, among the [`QUEUES_PER_SCAN`] slots from `start`.
+    /// Returns `None` past the last slot.
     #[doc(hidden)]
-    pub fn large_backlogs(&self, start: usize, are_drained: bool) -> Option<Vec<(QueueId, u64)>> {
+    pub fn survey_backlogs(&self, start: usize, survey: Survey) -> Option<Vec<(QueueId, u64)>> {
         let queues = &self.queues.by_id;
         let resident = queues
             .values_in_slots(start, QUEUES_PER_SCAN)?
@@ -29,10 +43,12 @@ impl Shard {
             let tracked = self.monitoring.blocks.tracked.get(&BacklogId::Queue(id));
             let is_drained =
                 measurement.is_consumed() || tracked.is_some_and(|own| own.growth.is_drained);
-            if is_drained == are_drained
+            let is_large = measurement.disk_bytes > IGNORED_GROWTH_BYTES;
+            if is_drained == (survey == Survey::Drained)
+                && is_large == (survey != Survey::Small)
                 && !id.is_backlog()
                 && !measurement.is_at_limit
-                && measurement.disk_bytes > IGNORED_GROWTH_BYTES
+                && measurement.disk_bytes > SMALL_BYTES_MIN
             {
                 backlogs.push((id, measurement.disk_bytes));
             }
@@ -65,22 +81,49 @@ impl Shard {
         (start <= queues.slot_count()).then(|| offline.map(|session| session.memory_bytes).sum())
     }
 
-    /// Blocks a backlog for its disk space. The block ends like any other. Offline sessions that are too
-    /// many to be tracked must grow first.
+    /// Blocks a backlog that a survey has found. The block ends like any other. Offline sessions that
+    /// are too many to be tracked must grow first, unless the survey has limited their number.
     #[doc(hidden)]
-    pub fn block_backlog(&mut self, queue: QueueId) {
+    pub fn block_backlog(&mut self, queue: QueueId, survey: Survey) {
         let queues = &self.queues.by_id;
         let id = BacklogId::Queue(queue);
         let blocks = &mut self.monitoring.blocks;
         let measurement = Measurement::of(queues, queue);
-        if blocks.is_grouped(queue, &measurement) {
+        if survey != Survey::Small && blocks.is_grouped(queue, &measurement) {
             return;
         }
         let tracked = blocks
             .tracked
             .entry(id)
             .or_insert_with(|| TrackedBacklog::new(&measurement));
+        tracked.was_found |= survey == Survey::Small;
         if tracked.block_for(queues, id, Resource::Disk, true) {
+            blocks.blocked_count += 1;
+        }
+        self.monitoring.update_flags();
+    }
+
+    /// Blocks the retained messages if they take more of a resource than is left.
+    #[doc(hidden)]
+    pub fn block_large_retained(&mut self) {
+        let measurement = Measurement::of_retained(&self.sessions);
+        let blocks = &mut self.monitoring.blocks;
+        let resource = if blocks.pressure.disk.blocks_weight(measurement.disk_bytes) {
+            Resource::Disk
+        } else if blocks
+            .pressure
+            .memory
+            .blocks_weight(measurement.memory_bytes)
+        {
+            Resource::Memory
+        } else {
+            return;
+        };
+        let tracked = blocks
+            .tracked
+            .entry(BacklogId::Retained)
+            .or_insert_with(|| TrackedBacklog::new(&measurement));
+        if tracked.block_for(&self.queues.by_id, BacklogId::Retained, resource, false) {
             blocks.blocked_count += 1;
         }
         self.monitoring.update_flags();

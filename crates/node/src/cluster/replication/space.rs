@@ -146,7 +146,7 @@ fn handle_shortage(
         );
     } else if is_new_shortage {
         log::warn(
-            "a node lacks the disk space to catch up; add space or reduce the backlog",
+            "a node lacks the disk space to catch up; if this lasts, add space or reduce the backlog",
             &[
                 ("of", &group_name),
                 ("node", &node_name),

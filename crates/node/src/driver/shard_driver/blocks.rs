@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
     BacklogName, BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard,
-    Weights,
+    Survey, Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -116,11 +116,11 @@ impl ShardDriver {
         slice_count
     }
 
-    /// See [`Shard::large_backlogs`].
-    pub(crate) fn large_backlogs(&self, are_drained: bool) -> impl Iterator<Item = (QueueId, u64)> {
+    /// See [`Shard::survey_backlogs`].
+    pub(crate) fn survey_backlogs(&self, survey: Survey) -> impl Iterator<Item = (QueueId, u64)> {
         (0..)
             .step_by(QUEUES_PER_SCAN)
-            .map_while(move |start| self.inspect(|shard| shard.large_backlogs(start, are_drained)))
+            .map_while(move |start| self.inspect(|shard| shard.survey_backlogs(start, survey)))
             .flatten()
     }
 
@@ -140,8 +140,12 @@ impl ShardDriver {
             .sum()
     }
 
-    pub(crate) fn block_backlog(&self, queue: QueueId) {
-        self.change_blocks(|shard| shard.block_backlog(queue));
+    pub(crate) fn block_backlog(&self, queue: QueueId, survey: Survey) {
+        self.change_blocks(|shard| shard.block_backlog(queue, survey));
+    }
+
+    pub(crate) fn block_large_retained(&self) {
+        self.change_blocks(Shard::block_large_retained);
     }
 
     fn change_blocks<T>(&self, change: impl FnOnce(&mut Shard) -> T) -> T {

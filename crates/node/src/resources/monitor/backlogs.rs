@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
-use menzil_core::{BacklogKind, BacklogName, Pressure, Stage, Weights};
+use menzil_core::{BacklogKind, BacklogName, Pressure, Stage, Survey, Weights};
 
-use super::replica_disks;
+use super::replica_pressure;
 use crate::driver::Node;
 use crate::driver::shard_driver::{InstanceId, ShardDriver};
 
@@ -19,6 +19,8 @@ const SLICES_PER_CHECK: usize = 40;
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of a backlog of small messages can be up to this multiple of their disk space.
 const SHARING_FACTOR: u64 = 4;
+/// The most small backlogs that are blocked at a start, because each block takes memory.
+const SMALL_BLOCKS_MAX: usize = 20_000;
 /// The end of blocking is logged after this time, because a backlog with a slow consumer is blocked
 /// again and again.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -29,8 +31,6 @@ const LOGGED_MAX: usize = 10;
 pub(super) struct BacklogMonitor {
     checks_to_skip: usize,
     surveyed_at: Option<Instant>,
-    /// The blocked backlogs of the last review.
-    known: Weights,
     /// The sum of the shards' counts of ended blocks.
     unblock_count: u64,
     periods: BTreeMap<InstanceId, BlockingPeriod>,
@@ -43,10 +43,14 @@ struct BlockingPeriod {
     has_logged_quota: bool,
 }
 
-/// Tells a shard the pressure on this node and on the disks of its other replicas, and returns it.
+/// Tells a shard the pressure on this node and on its other replicas, and returns it.
 pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
-    let mut pressure = *node.alarms.pressure.lock();
-    pressure.disk = pressure.disk.min(replica_disks::stage(node, shard));
+    let own = *node.alarms.pressure.lock();
+    let others = replica_pressure::of_shard(node, shard);
+    let pressure = Pressure {
+        disk: own.disk.min(others.disk),
+        memory: own.memory.min(others.memory),
+    };
     if pressure.is_near_limit() || shard.needs_backlog_review() {
         shard.set_pressure(pressure);
     }
@@ -54,41 +58,60 @@ pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
 }
 
 /// Applies the pressure to shards, and blocks their larger abandoned backlogs if those together
-/// exceed the disk's headroom. Call it when shards start, because blocks are not stored.
+/// exceed the headroom. Call it when shards start, because blocks are not stored.
 pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
-    block_larger(node, shards, false);
+    let mut shards: Vec<_> = shards.into_iter().collect();
+    shards.retain(|shard| apply_pressure(node, shard).is_near_limit());
+    for shard in &shards {
+        shard.block_large_retained();
+    }
+    let large_bytes = block_larger(node, &shards, Survey::Abandoned, 0);
+    block_larger(node, &shards, Survey::Small, large_bytes);
+
+    // Until the shards know the sums of their blocked backlogs, ever new ones would be admitted.
+    shards.retain(|shard| shard.has_blocks());
+    let mut weights = *node.alarms.known_weights.lock();
+    for shard in &shards {
+        shard.review_backlogs(&Weights::default(), &mut weights);
+    }
+    let known = weights.only_blocked();
+    *node.alarms.known_weights.lock() = known;
+    for shard in &shards {
+        shard.review_backlogs(&known, &mut Weights::default());
+    }
 }
 
-fn block_larger(
-    node: &Node,
-    shards: impl IntoIterator<Item = Arc<ShardDriver>>,
-    are_drained: bool,
-) {
+/// Returns the disk space of the surveyed backlogs. `other_bytes` is that of the larger ones.
+fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey, other_bytes: u64) -> u64 {
     let mut surveys = Vec::new();
     let mut sizes = Vec::new();
     for shard in shards {
-        if let Stage::Blocking { headroom_bytes } = apply_pressure(node, &shard).disk {
-            let backlogs: Vec<_> = shard.large_backlogs(are_drained).collect();
+        if let Stage::Blocking { headroom_bytes } = apply_pressure(node, shard).disk {
+            let backlogs: Vec<_> = shard.survey_backlogs(survey).collect();
             sizes.extend(backlogs.iter().map(|(_, bytes)| *bytes));
             surveys.push((shard, headroom_bytes, backlogs));
         }
     }
     if sizes.is_empty() {
-        return;
+        return 0;
     }
-    merge_shared(&mut sizes, stored_bytes(node));
+    merge_shared(&mut sizes, stored_bytes(node).saturating_sub(other_bytes));
     let total_bytes: u64 = sizes.iter().sum();
     let count = sizes.len() as u64;
-    if are_drained && count < Weights::MANY_BACKLOGS {
-        return;
+    if survey != Survey::Abandoned && count < Weights::MANY_BACKLOGS {
+        return total_bytes;
     }
+    let mut blocked_count = 0;
     for (shard, headroom_bytes, backlogs) in surveys {
         for (queue, bytes) in backlogs {
-            if total_bytes >= headroom_bytes && bytes >= total_bytes / count / 2 {
-                shard.block_backlog(queue);
+            let has_room = survey != Survey::Small || blocked_count < SMALL_BLOCKS_MAX;
+            if total_bytes >= headroom_bytes && bytes >= total_bytes / count / 2 && has_room {
+                shard.block_backlog(queue, survey);
+                blocked_count += 1;
             }
         }
     }
+    total_bytes
 }
 
 /// Backlogs whose sizes add up to much more than is stored share their messages. Those of about the
@@ -139,10 +162,11 @@ impl BacklogMonitor {
         } else {
             let mut weights = Weights::default();
             let mut slice_count = 0;
+            let known = *node.alarms.known_weights.lock();
             for (shard, _) in &reviewed {
-                slice_count += shard.review_backlogs(&self.known, &mut weights);
+                slice_count += shard.review_backlogs(&known, &mut weights);
             }
-            self.known = weights.only_blocked();
+            *node.alarms.known_weights.lock() = weights.only_blocked();
             self.checks_to_skip = slice_count / SLICES_PER_CHECK;
 
             let has_many_causes = reviewed.iter().any(|(_, pressure)| {
@@ -153,8 +177,9 @@ impl BacklogMonitor {
                     .surveyed_at
                     .is_none_or(|time| time.elapsed() >= SURVEY_INTERVAL)
             {
-                for are_drained in [false, true] {
-                    block_larger(node, node.shards.all(), are_drained);
+                let shards: Vec<_> = node.shards.all().collect();
+                for survey in [Survey::Abandoned, Survey::Drained] {
+                    block_larger(node, &shards, survey, 0);
                 }
                 self.surveyed_at = Some(Instant::now());
             }

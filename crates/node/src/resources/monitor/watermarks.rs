@@ -39,7 +39,7 @@ struct Reading {
     /// Backlogs are blocked by the watermark alone, so that they cannot use the difference.
     alarm_bytes: u64,
     is_disk_free_known: bool,
-    /// The memory that a running checkpoint may use. It is freed soon, so it raises no alarm.
+    /// The memory that a running checkpoint or sample may use. It is freed soon, so it raises no alarm.
     checkpoint_bytes: u64,
 }
 
@@ -84,12 +84,15 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     // The heap is trimmed while memory use is above the level at which throttling would end.
     let trim_above_bytes = memory_limit - Margins::for_memory(memory_limit).normal;
     let new_alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(alarm_bytes);
-    let is_checkpointing = || node.alarms.is_checkpointing.load(Ordering::Relaxed);
-    let was_checkpointing = is_checkpointing();
+    let is_copying = || {
+        node.alarms.is_checkpointing.load(Ordering::Relaxed)
+            || node.alarms.is_sampling.load(Ordering::Relaxed)
+    };
+    let was_copying = is_copying();
     let memory_used = watermarks
         .trimmer
         .trim_and_measure(trim_above_bytes, new_alarm_bytes);
-    let checkpoint_bytes = if was_checkpointing || is_checkpointing() {
+    let checkpoint_bytes = if was_copying || is_copying() {
         node.alarms.checkpoint_bytes.load(Ordering::Relaxed)
     } else {
         0
@@ -179,7 +182,7 @@ pub struct DiskHeadroom {
 
 /// Returns the headroom of the shard's fullest replica, if that is near its limit.
 pub fn disk_headroom(node: &Node, shard: &ShardDriver) -> Option<DiskHeadroom> {
-    let replica_stage = super::replica_disks::stage(node, shard);
+    let replica_stage = super::replica_pressure::of_shard(node, shard).disk;
     let limit = node.alarms.usage().disk_free_limit;
     if limit == 0 || node.alarms.pressure.lock().disk.min(replica_stage) == Stage::Normal {
         return None;

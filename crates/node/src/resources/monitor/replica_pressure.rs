@@ -1,15 +1,16 @@
-//! Tells the other nodes of a cluster that this node's disk is near its limit, because the backlog
-//! that fills it may be in a virtual host that another node leads.
+//! Tells the other nodes of a cluster that this node's disk or memory is near its limit, because the
+//! backlog that fills it may be in a virtual host that another node leads.
 //!
 //! A node with a disk alarm reports nothing: it no longer stores messages, and the others continue
-//! as long as they are a majority.
+//! as long as they are a majority. Memory is reported only once backlogs can be blocked for it,
+//! because most of it is usually taken by the node's own clients.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::NodeId;
-use menzil_core::Stage;
+use menzil_core::{Pressure, Stage};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -17,9 +18,9 @@ use super::snapshot_throttle::SnapshotThrottle;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
-use crate::resources::alarms::ReplicaDisk;
+use crate::resources::alarms::ReplicaPressure;
 
-const SERVICE: &str = "disk-pressure";
+const SERVICE: &str = "replica-pressure";
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A report applies for this time, so the pressure ends when the reports do.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
@@ -29,32 +30,62 @@ const ABSENCE_MAX: Duration = Duration::from_mins(15);
 
 #[derive(Serialize, Deserialize)]
 struct Report {
-    /// The space that is left before the alarm, if backlogs are to be blocked.
-    headroom_bytes: Option<u64>,
+    disk: ReportedStage,
+    memory: ReportedStage,
     /// See [`SnapshotThrottle::update`].
     #[serde(default)]
     write_charge_factor: u64,
 }
 
-/// Returns the stage of the fullest disk among the shard's other replicas.
-pub(super) fn stage(node: &Node, shard: &ShardDriver) -> Stage {
+/// The form of a [`Stage`] between nodes.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum ReportedStage {
+    Blocking(u64),
+    Throttling,
+    Normal,
+}
+
+impl From<Stage> for ReportedStage {
+    fn from(stage: Stage) -> Self {
+        match stage {
+            Stage::Blocking { headroom_bytes } => Self::Blocking(headroom_bytes),
+            Stage::Throttling => Self::Throttling,
+            Stage::Normal => Self::Normal,
+        }
+    }
+}
+
+impl From<ReportedStage> for Stage {
+    fn from(stage: ReportedStage) -> Self {
+        match stage {
+            ReportedStage::Blocking(headroom_bytes) => Self::Blocking { headroom_bytes },
+            ReportedStage::Throttling => Self::Throttling,
+            ReportedStage::Normal => Self::Normal,
+        }
+    }
+}
+
+/// Returns the highest pressure on each resource among the shard's other replicas.
+pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
+    let mut pressure = Pressure::default();
     let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
     else {
-        return Stage::Normal;
+        return pressure;
     };
-    let reports = node.alarms.replica_disks.lock();
+    let reports = node.alarms.replica_pressure.lock();
     let has_replica = |id| {
         let view = cluster.view();
         view.claims
             .get(&leadership.group)
             .is_none_or(|claim| claim.members.contains(id))
     };
-    reports
-        .iter()
-        .filter(|(id, _)| has_replica(**id))
-        .map(|(_, disk)| disk.stage)
-        .min()
-        .unwrap_or_default()
+    for (_, replica) in reports.iter().filter(|(id, _)| has_replica(**id)) {
+        pressure.disk = pressure.disk.min(replica.pressure.disk);
+        if replica.received_at.elapsed() < REPORT_LIFETIME {
+            pressure.memory = pressure.memory.min(replica.pressure.memory);
+        }
+    }
+    pressure
 }
 
 /// Sends and receives reports until the server stops.
@@ -62,46 +93,52 @@ pub(crate) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    let reports = Arc::clone(&node.alarms.replica_disks);
+    let reports = Arc::clone(&node.alarms.replica_pressure);
     cluster.peers.answer(SERVICE, move |from, report: Report| {
-        let stage = report
-            .headroom_bytes
-            .map_or(Stage::Throttling, |headroom_bytes| Stage::Blocking {
-                headroom_bytes,
-            });
-        let disk = ReplicaDisk {
-            stage,
+        let replica = ReplicaPressure {
+            pressure: Pressure {
+                disk: report.disk.into(),
+                memory: report.memory.into(),
+            },
             write_charge_factor: report.write_charge_factor,
             received_at: Instant::now(),
             renewed_at: Instant::now(),
         };
-        reports.lock().insert(from, disk);
+        reports.lock().insert(from, replica);
         std::future::ready(())
     });
 
     // Each report is a task that ends within its lifetime, so that a slow node delays no other.
     let mut sending = JoinSet::new();
     let mut throttle = SnapshotThrottle::default();
+    let mut reports_memory = false;
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
-        let stage = node.alarms.pressure.lock().disk;
+        let mut pressure = *node.alarms.pressure.lock();
         let is_sending = node.alarms.snapshot_count.load(Ordering::Relaxed) > 0;
         let write_charge_factor = throttle.update(
             Instant::now(),
             is_sending,
-            stage,
+            pressure.disk,
             node.journal.counters().bytes,
         );
         let live_nodes = cluster.view().live_nodes.clone();
         review_reports(&node, &live_nodes, write_charge_factor);
-        let headroom_bytes = match stage {
-            Stage::Blocking { headroom_bytes } => Some(headroom_bytes),
-            Stage::Throttling => None,
-            Stage::Normal => continue,
+        reports_memory = match pressure.memory {
+            Stage::Blocking { .. } => true,
+            Stage::Throttling => reports_memory,
+            Stage::Normal => false,
         };
-        if !node.alarms.has_disk_alarm() && node.has_feature_level(feature_level::RELEASE_0_4) {
+        if !reports_memory {
+            pressure.memory = Stage::Normal;
+        }
+        if pressure.is_near_limit()
+            && !node.alarms.has_disk_alarm()
+            && node.has_feature_level(feature_level::RELEASE_0_4)
+        {
             let report = Report {
-                headroom_bytes,
+                disk: pressure.disk.into(),
+                memory: pressure.memory.into(),
                 write_charge_factor,
             };
             sending.spawn(send(Arc::clone(&node), report));
@@ -112,17 +149,17 @@ pub(crate) async fn watch(node: Arc<Node>) {
 
 /// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
 fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
-    let mut reports = node.alarms.replica_disks.lock();
-    reports.retain(|id, disk| {
-        if !live_nodes.contains(id) && disk.received_at.elapsed() < ABSENCE_MAX {
-            disk.renewed_at = Instant::now();
+    let mut reports = node.alarms.replica_pressure.lock();
+    reports.retain(|id, replica| {
+        if !live_nodes.contains(id) && replica.received_at.elapsed() < ABSENCE_MAX {
+            replica.renewed_at = Instant::now();
         }
-        disk.renewed_at.elapsed() < REPORT_LIFETIME
+        replica.renewed_at.elapsed() < REPORT_LIFETIME
     });
     let factor = reports
         .values()
-        .filter(|disk| disk.received_at.elapsed() < REPORT_LIFETIME)
-        .map(|disk| disk.write_charge_factor)
+        .filter(|replica| replica.received_at.elapsed() < REPORT_LIFETIME)
+        .map(|replica| replica.write_charge_factor)
         .fold(own_factor, u64::max);
     node.alarms
         .write_charge_factor
