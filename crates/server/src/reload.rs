@@ -165,7 +165,7 @@ async fn try_reload(
     };
     let reloaded = settings.listeners()?;
     let running: Vec<_> = serving.listeners().collect();
-    let successions = successors::match_listeners(&running, &reloaded);
+    let successions = successors::match_listeners(&running, &reloaded, file);
     applied.check_scopes(&settings, &successions)?;
     // An empty mosquitto.conf is usually the result of a failed template.
     if file == FileKind::Empty || successions.iter().any(Succession::is_outdated) {

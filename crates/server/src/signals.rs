@@ -29,12 +29,16 @@ pub fn exit_on_early_signal() -> io::Result<()> {
 
 /// Keeps SIGUSR1 and SIGUSR2 from ending the process. They ask mosquitto to save its data and to print
 /// its subscriptions. Menzil's data is always saved. SIGHUP, too, has no effect until the server
-/// listens for it.
+/// listens for it. SIGRTMIN asks mosquitto to reopen its log, which Menzil does by itself.
 #[doc(hidden)]
 pub fn ignore_user_signals() -> io::Result<()> {
     use signal_hook::consts::{SIGHUP, SIGUSR1, SIGUSR2};
     for signal in [SIGUSR1, SIGUSR2, SIGHUP] {
         signal_hook::flag::register(signal, Arc::default())?;
+    }
+    // The sender's C library decides the number of SIGRTMIN, and this one may reserve the lower one.
+    for signal in [34, 35] {
+        drop(signal_hook::flag::register(signal, Arc::default()));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use menzil_base::config::{Address, Anonymous, Listener};
+use menzil_base::config::{Address, Anonymous, FileKind, Listener};
 
 /// A running listener, and what a reload makes of it.
 pub(super) struct Succession<'a> {
@@ -28,10 +28,18 @@ pub(super) enum Outcome<'a> {
 pub(super) fn match_listeners<'a>(
     running: &[&'a Listener],
     reloaded: &'a [Listener],
+    file: FileKind,
 ) -> Vec<Succession<'a>> {
     let succession = |old: &&'a Listener| Succession {
         running: old,
-        outcome: outcome_of(old, running, reloaded),
+        outcome: match outcome_of(old, running, reloaded) {
+            // This file cannot say `off`. The listener may have moved to a table of its own.
+            Outcome::Closes if file == FileKind::Mosquitto && is_on(old) => Outcome::Outdated,
+            outcome @ (Outcome::Continues(_)
+            | Outcome::Opens(_)
+            | Outcome::Closes
+            | Outcome::Outdated) => outcome,
+        },
     };
     running.iter().map(succession).collect()
 }
@@ -115,11 +123,17 @@ impl<'a> Succession<'a> {
     }
 }
 
-/// Returns the name in the reloaded settings of each TLS listener that has a successor.
+/// Returns the name in the reloaded settings of each TLS listener that has a successor. One that
+/// is to lose its certificate login keeps its TLS options, because that login lasts until a restart.
 pub(super) fn tls_names(successions: &[Succession<'_>]) -> BTreeMap<String, String> {
     let names = |succession: &Succession<'_>| {
         let new = succession.successor()?;
-        (new.is_tls && is_on(new)).then(|| (succession.running.name.clone(), new.name.clone()))
+        let old = succession.running;
+        let loses_login = is_on(old)
+            && old.settings.mqtt_certificate_login
+            && !new.settings.mqtt_certificate_login
+            && old.protocol.accepts_mqtt();
+        (new.is_tls && is_on(new) && !loses_login).then(|| (old.name.clone(), new.name.clone()))
     };
     successions.iter().filter_map(names).collect()
 }
