@@ -8,10 +8,18 @@ use super::cluster::passes_health_check;
 use crate::error::{Error, Exit};
 use crate::output::field;
 
+/// The health check that Docker's examples for the image `rabbitmq` use, without its spaces.
+const DOCKER_HEALTH_CHECK: &str = "{true,rabbit_app_booted_and_running}=\
+    {rabbit:is_booted(node()),rabbit_app_booted_and_running},\
+    {[],no_alarms}={rabbit:alarms(),no_alarms},\
+    []/=rabbit_networking:active_listeners(),rabbitmq_node_is_healthy.";
+
 /// An expression that has an equivalent in Menzil.
 pub(super) enum Expression {
     /// The path of a health check.
     HealthCheck(&'static str),
+    /// The expression [`DOCKER_HEALTH_CHECK`].
+    DockerHealthCheck,
     NodeName,
     /// Puppet asks for the directories of the plugins, of which Menzil has none.
     Undefined,
@@ -24,6 +32,9 @@ pub(super) enum Expression {
 
 impl Expression {
     pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        if text.split_whitespace().collect::<String>() == DOCKER_HEALTH_CHECK {
+            return Ok(Self::DockerHealthCheck);
+        }
         let known = erlang::parse(text).ok().and_then(|term| Self::of(&term));
         known.ok_or_else(|| {
             Exit::Usage.with_message(
@@ -81,6 +92,15 @@ impl Expression {
     pub(super) fn answer(self, context: &Context) -> Result<(), Error> {
         let value = match self {
             Self::HealthCheck(path) => json!(passes_health_check(context, path)?),
+            Self::DockerHealthCheck => {
+                for check in ["metadata-store/initialized", "local-alarms"] {
+                    if !passes_health_check(context, check)? {
+                        let message = format!("the health check {check} has failed");
+                        return Err(Exit::Unavailable.with_message(message));
+                    }
+                }
+                json!("rabbitmq_node_is_healthy")
+            }
             Self::NodeName => field(&context.client.get(&["overview"])?, "node").clone(),
             Self::Undefined => json!("undefined"),
             Self::Login { user, password } => {

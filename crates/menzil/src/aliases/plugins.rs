@@ -168,7 +168,8 @@ impl Arguments {
         }
 
         let changed: Vec<_> = before.changed_listeners(&after).collect();
-        let running = if self.offline || changed.is_empty() {
+        // An earlier change of the file may not have reached the server.
+        let running = if self.offline {
             None
         } else {
             reload_local_server()?

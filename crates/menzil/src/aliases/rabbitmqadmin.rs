@@ -77,6 +77,10 @@ impl CommandLine {
                     .or_else(|| words.next())
                     .unwrap_or_default()
             };
+            if name == "--password" && line.declares_user_in_version_2() {
+                line.fields.push((api_name("password"), value()));
+                continue;
+            }
             if let Some((_, own)) = OPTIONS.iter().find(|(names, _)| names.contains(&name)) {
                 line.set_option(own, value());
                 continue;
@@ -91,6 +95,10 @@ impl CommandLine {
                 "--path-prefix" => line.path_prefix = value(),
                 "-d" | "--depth" | "--table-style" => drop(value()),
                 "--stdin" | "--stdout" => line.fields.push(("file".to_owned(), "-".to_owned())),
+                "-S" | "--sort" => {
+                    drop(value());
+                    line.unknown_options.push("--sort".to_owned());
+                }
                 "-h" | "--help" | "--idempotently" => line.flags.push(word.clone()),
                 _ => match name.strip_prefix("--") {
                     Some(field) if !line.command.is_empty() => {
@@ -101,6 +109,11 @@ impl CommandLine {
             }
         }
         line
+    }
+
+    /// Whether `--password` is that of a new user. In version 1, the user has `name=NAME`.
+    fn declares_user_in_version_2(&self) -> bool {
+        self.command == ["users", "declare"] || self.command == ["declare", "user"]
     }
 
     fn set_option(&mut self, name: &'static str, value: String) {
@@ -262,6 +275,10 @@ mod tests {
             (
                 "--ssl -H mq -P 15671 --path-prefix /api definitions export --stdout",
                 "--url=https://mq:15671/api --formatter=pretty_table export -",
+            ),
+            (
+                "-u ada --password a users declare --name y --password b",
+                "--username=ada --password=a --formatter=pretty_table declare user name=y password=b",
             ),
             (
                 "--non-interactive get messages --queue q",
