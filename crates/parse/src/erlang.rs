@@ -127,6 +127,8 @@ impl<'a> Parser<'a> {
             Value::Atom(self.quoted('\'')?)
         } else if self.rest.starts_with('"') {
             Value::Text(self.strings()?)
+        } else if self.take("~\"") || self.take("~b\"") || self.take("~s\"") {
+            Value::Text(self.quoted('"')?)
         } else if self.rest.starts_with(|c: char| c.is_ascii_lowercase()) {
             let name = self.take_while(|c| c.is_alphanumeric() || "_@:".contains(c));
             if name == "fun" {
@@ -379,6 +381,7 @@ mod tests {
             ("16#FF", "255"),
             (r"[$a, $\n]", "[97, 10]"),
             ("1_000.", "1000"),
+            (r#"[~"/", ~b"a"]"#, r#"[<<"/">>, "a"]"#),
             (r#""a%" "\s\101\x42\q""#, r#"<<"a% ABq">>"#),
             ("<<104,\"i\">>", "\"hi\""),
             ("#{a => [b]}", "[{a, ['b']}]"),

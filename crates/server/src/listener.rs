@@ -8,9 +8,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_admin::http;
+use menzil_base::config::Protocol;
+use menzil_base::host::is_loopback;
 use menzil_base::log;
 use menzil_base::transport::Stream;
-use menzil_node::driver::Node;
+use menzil_node::driver::{Endpoint, Node};
 use menzil_protocols::preamble::Preamble;
 use menzil_protocols::{Incoming, Service};
 use rustix::process::{Resource, getrlimit};
@@ -135,7 +137,7 @@ impl Acceptor {
         slot: &Arc<http::Slot>,
     ) {
         // MQTT over WebSocket is the only messaging protocol that shares a port with HTTP.
-        let has_mqtt = self.messaging.is_some();
+        let has_mqtt = self.messaging.is_some() && self.may_upgrade_to_mqtt(peer);
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
         let upgrade_request = http
             .serve(
@@ -152,6 +154,18 @@ impl Acceptor {
             limit_unsent(&stream, SYSTEM_UNSENT_LIMIT);
             self.start_messaging(stream, peer, &mut upgrade);
         }
+    }
+
+    /// Whether the HTTP port may serve MQTT to a client, who might have no other way to reach it.
+    fn may_upgrade_to_mqtt(&self, peer: SocketAddr) -> bool {
+        let is_public_mqtt = |endpoint: &Endpoint| {
+            matches!(endpoint.protocol, Protocol::Mqtt | Protocol::MqttWs)
+                && !endpoint.is_tls
+                && endpoint.address.ip().is_unspecified()
+        };
+        self.node.settings.http_mqtt_always
+            || is_loopback(peer.ip())
+            || self.node.endpoints.lock().iter().any(is_public_mqtt)
     }
 
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, input_already_read: &mut [u8]) {

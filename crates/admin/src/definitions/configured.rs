@@ -20,6 +20,9 @@ pub(super) const IMPORTED_HASH: &str = "imported_definition_hash_value";
 /// The policy keys without which messages are discarded.
 const KEEPING_KEYS: [&str; 3] = ["dead-letter-exchange", "alternate-exchange", "overflow"];
 
+/// Parts of the policy keys with which messages are discarded.
+const DISCARDING_KEY_PARTS: [&str; 5] = ["length", "ttl", "expires", "delivery-limit", "age"];
+
 const CONNECTIONS_LIMIT: &str = "max-connections";
 
 /// The files are read again after each entry that is ignored. The start fails once it has ignored this
@@ -126,19 +129,24 @@ impl ConfiguredDefinitions {
             && !self.reduced_indexes().any(|other| other == index))
     }
 
-    /// Whether the failed entry is a policy that keeps messages, or could hide another one.
+    /// Whether the failed entry is a policy that keeps messages, or could hide one that discards them.
     fn may_lose_messages(&self, error: &ImportError) -> Result<bool, ImportError> {
         let Some(EntryLocation("policies", index)) = error.entry else {
             return Ok(false);
         };
         let mut policies = self.all_entries()?.objects.policies;
         let vhost = policies.get(index).map(|policy| policy.vhost.clone());
-        let is_in_vhost = |policy: &&Policy| Some(&policy.vhost) == vhost.as_ref();
-        let has_others = policies.iter().filter(is_in_vhost).count() > 1;
+        let is_discarding =
+            |key: &String| DISCARDING_KEY_PARTS.iter().any(|part| key.contains(part));
+        let hides_discards = policies.iter_mut().enumerate().any(|(other, policy)| {
+            other != index
+                && Some(&policy.vhost) == vhost.as_ref()
+                && keys_of(policy).is_some_and(|keys| keys.keys().any(is_discarding))
+        });
         let keys = policies.get_mut(index).and_then(keys_of);
         let keeps_messages =
             keys.is_some_and(|keys| KEEPING_KEYS.iter().any(|key| keys.contains_key(*key)));
-        Ok(has_others || keeps_messages)
+        Ok(hides_discards || keeps_messages)
     }
 
     fn reduced_indexes(&self) -> impl Iterator<Item = usize> {
@@ -256,7 +264,10 @@ impl ConfiguredDefinitions {
                     .iter()
                     .take(index)
                     .any(|other| other.name == user.name);
-                exists(&user.name) || is_repeated
+                // Without such a user, its anonymous or certificate clients have every permission.
+                let limits_clients = settings.is_mqtt_anonymous_user(user.name.as_bytes())
+                    || settings.has_certificate_any_user();
+                exists(&user.name) || is_repeated || limits_clients
             }),
             "permissions" => catalog
                 .permissions

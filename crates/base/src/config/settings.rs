@@ -99,6 +99,9 @@ declare_settings! {
     http: Address = Address::on("127.0.0.1:15672"), Rule::Listener;
     /// Prometheus listener, without authentication.
     metrics: Address = Address::on("127.0.0.1:15692"), Rule::Listener;
+    /// Whether remote clients get MQTT over WebSocket from the management API even if no MQTT
+    /// listener without TLS binds every address.
+    http_mqtt_always: bool = true, Rule::Boolean;
     /// Lifetime of a token from `/api/login`, in seconds.
     http_session_seconds: u64 = 28_800, Rule::Number(1, 2_592_000);
     /// An additional path under which the API and the console are served.
@@ -247,6 +250,8 @@ declare_settings! {
     /// The user whose permissions and limits apply to anonymous clients, if it exists; empty for
     /// none.
     mqtt_anonymous_user: String = ANONYMOUS.to_owned(), Rule::Text;
+    /// If set, remote anonymous clients are admitted only while their user has this password.
+    mqtt_anonymous_password: String = String::new(), Rule::Passphrase, Redacted;
     /// Whether an MQTT client with an unknown user name is treated as anonymous, whatever its
     /// password.
     mqtt_unknown_as_anonymous: bool = false, Rule::Boolean, Reloadable;

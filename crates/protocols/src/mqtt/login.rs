@@ -247,7 +247,7 @@ async fn check_password(
         // A password without a user name (MQTT 5.0) identifies nobody.
         Some(_) | None => {
             return Ok(LoginStep::Authenticated(
-                admit_anonymous(node, service, from)?,
+                admit_anonymous(node, service, from).await?,
                 None,
             ));
         }
@@ -264,7 +264,7 @@ async fn check_password(
     // anonymous client.
     if unknown_user != UnknownUserPolicy::Checked
         && is_unknown_user()
-        && let Ok(mut identity) = admit_anonymous(node, service, from)
+        && let Ok(mut identity) = admit_anonymous(node, service, from).await
     {
         if unknown_user == UnknownUserPolicy::Unverified && !user.is_empty() {
             identity = anonymous::with_unverified_name(node, identity, user).ok_or(LoginRefusal {
@@ -391,8 +391,31 @@ fn finish_scram(
 }
 
 /// Admits an anonymous client if the listener allows it, and counts a successful login.
-fn admit_anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, LoginRefusal> {
+async fn admit_anonymous(
+    node: &Node,
+    service: &Service,
+    from: IpAddr,
+) -> Result<Identity, LoginRefusal> {
     check_anonymous(service, from)?;
+    let password = &node.settings.mqtt_anonymous_password;
+    if !password.is_empty() && !is_loopback(from) {
+        let attempt = Attempt {
+            user: service.anonymous_user.as_bytes(),
+            password: Secret::new(password.as_str()),
+            from,
+            protocol: service.login_protocol(),
+        };
+        match Box::pin(node.users.verify_in(attempt, &[])).await {
+            Err(LoginRefused::Credentials) => {
+                return Err(LoginRefusal {
+                    reason: ReasonCode::NotAuthorized,
+                    explanation: "the user of anonymous clients does not have mqtt_anonymous_password: \
+                         configure a user name and password in the client",
+                });
+            }
+            verified => verified?,
+        }
+    }
     node.logins.record_attempt(service.login_protocol(), true);
     Ok(anonymous::identity(node, service.anonymous_user.clone()))
 }

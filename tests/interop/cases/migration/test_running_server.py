@@ -31,7 +31,7 @@ def settings(*listeners):
 
 def test_the_user_signals_do_not_end_the_server(node, ports):
     server = node(listener(ports[0], True))
-    for number in signal.SIGUSR1, signal.SIGUSR2:
+    for number in signal.SIGUSR1, signal.SIGUSR2, signal.SIGRTMIN:
         server.process.send_signal(number)
         server.reload()
         assert is_admitted(server.mqtt_port)
@@ -178,9 +178,7 @@ def test_existing_sessions_get_the_reloaded_limits(node, ports):
 
 def test_guest_stays_local_while_a_listener_waits_for_its_new_address(node, ports):
     def is_admitted_from_afar():
-        sock = socket.create_connection((HOST, ports[0]))
-        sock.sendall(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 1883\r\n")
-        return server.knock(sock=sock, user="guest", password="guest").reason == 0
+        return server.knock(sock=from_afar((HOST, ports[0])), user="guest", password="guest").reason == 0
 
     def conf(port, users):
         return (f'loopback_users = {users}\nproxy_listeners = ["mqtt_listeners.edge"]\nproxy_trusted = ["{HOST}"]\n'
@@ -309,3 +307,62 @@ def test_an_unusable_line_of_the_password_file_costs_only_its_user(node, ports, 
         logins = [("ada", "pw"), ("eve", "pw"), ("bob", "hunter2"), ("guest", "guest")]
         assert [is_admitted(server.mqtt_port, *login) for login in logins] == [True, False, False, False]
         server.crash()
+
+
+def test_a_certificate_login_keeps_its_tls_options_until_the_restart(node, ports, tmp_path):
+    issue(tmp_path, "root")
+    for name in "cert", "bob":
+        issue(tmp_path, name, "root", "basicConstraints=CA:FALSE", "subjectAltName=DNS:localhost")
+    (tmp_path / "acl").write_text("pattern #\nuser bob\ntopic deny secret\n")
+    start = (f"allow_anonymous true\nacl_file {tmp_path}/acl\nlistener 1883 {HOST}\nlistener {ports[0]} {HOST}\n"
+             f"cafile {tmp_path}/root.pem\ncertfile {tmp_path}/cert.pem\nkeyfile {tmp_path}/cert.key\n")
+
+    def subscribe(has_certificate):
+        context = ssl.create_default_context(cafile=tmp_path / "root.pem")
+        if has_certificate:
+            context.load_cert_chain(tmp_path / "bob.pem", tmp_path / "bob.key")
+        with context.wrap_socket(socket.create_connection((HOST, ports[0])), server_hostname="localhost") as sock:
+            return connect(ports[0], sock=sock).subscribe(("secret", 0), ("open", 0))
+
+    server = node(f"{start}require_certificate true\nuse_identity_as_username true\n")
+    for rest in "require_certificate true\n", "":
+        assert "needs a restart" in server.reload(start + rest)
+        assert subscribe(has_certificate=True) == [NOT_AUTHORIZED, 0]
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            subscribe(has_certificate=False)
+
+
+def test_a_listener_stays_open_until_its_replacement_opens(node, ports, tmp_path):
+    def conf(port):
+        return (f"listener 1883 {HOST}\nlistener {port} {HOST}\n"
+                f"certfile {tmp_path}/cert.pem\nkeyfile {tmp_path}/cert.key\n")
+
+    issue(tmp_path, "cert", None, "subjectAltName=DNS:localhost")
+    server = node(conf(ports[0]))
+    assert "needs a restart" in server.reload(conf(ports[1]) + "max_connections 500\n")
+    context = ssl.create_default_context(cafile=tmp_path / "cert.pem")
+    with context.wrap_socket(socket.create_connection((HOST, ports[0])), server_hostname="localhost") as secured:
+        assert secured.version()
+
+
+def from_afar(address):
+    sock = socket.create_connection(address)
+    sock.sendall(b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 1883\r\n")
+    return sock
+
+
+@pytest.mark.parametrize("settings, status", [({}, b"404"), ({"http_mqtt_always": "true"}, b"101")])
+def test_the_http_port_does_not_publish_an_mqtt_that_rabbitmq_conf_keeps_local(node, settings, status):
+    server = node("loopback_users = none\nmqtt.allow_anonymous = true\n", proxy_listeners="http", proxy_trusted=HOST, **settings)
+    with from_afar(server.place("http")) as sock:
+        sock.sendall(b"GET /ws HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+                     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
+                     b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")
+        assert sock.makefile("rb").readline().split()[1] == status
+
+
+def test_remote_anonymous_clients_are_refused_once_the_default_password_has_changed(node):
+    server = node("loopback_users = none\nmqtt.allow_anonymous = true\nmqtt.proxy_protocol = true\n")
+    assert server.knock(sock=from_afar(server.address())).reason == 0
+    server.api().put("users/guest", {"password": "changed", "tags": "administrator"})
+    assert server.knock(sock=from_afar(server.address())).reason == NOT_AUTHORIZED

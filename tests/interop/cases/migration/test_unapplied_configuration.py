@@ -53,6 +53,7 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
 
 @pytest.mark.parametrize("content", [
     {"users": [{"name": "guest", "password_hash": "?"}]},
+    {"users": [{"name": "anonymous", "password_hash": "?"}]},
     {"permissions": [{"user": "guest", "vhost": "/", **EVERYTHING, "read": "("}]},
     {"users": [{"name": "ada", "password": "example"}],
      "topic_permissions": [{"user": "ada", "vhost": "/", "exchange": "amq.topic", "write": "(", "read": ""}]},
@@ -60,7 +61,7 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
                      "value": {"max-connections": 0, "max-foo": 1}}]},
     {"policies": [policy("orders", {"max-length": 100}, priority=1.5), policy("default", {"max-length": 2})]},
     {"policies": [policy("orders", {"dead-letter-exchange": "dlx", "max-length": -1})]},
-], ids=["password", "permission", "topic permission", "limit", "higher policy", "dead letters"])
+], ids=["password", "anonymous user", "permission", "topic permission", "limit", "higher policy", "dead letters"])
 def test_an_unusable_restriction_stops_the_start(tmp_path, content):
     (tmp_path / "file.json").write_text(json.dumps(content))
     error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json",
@@ -75,6 +76,13 @@ def test_a_policy_applies_without_its_unknown_keys(node, tmp_path):
     server = node(definitions=tmp_path / "file.json")
     assert "shards-per-node" in unapplied(server)["definitions"]["text"]
     assert server.api().get("queues/%2F/q")["effective_policy_definition"] == kept
+
+
+def test_a_policy_of_a_plugin_is_left_out_beside_one_that_discards_nothing(node, tmp_path):
+    policies = [policy("links", {"federation-upstream-set": "all"}), policy("shards", {"shards-per-node": 2})]
+    (tmp_path / "file.json").write_text(json.dumps({"policies": policies}))
+    server = node(definitions=tmp_path / "file.json")
+    assert [one["name"] for one in server.api().get("policies")] == ["links"] and "definitions" in unapplied(server)
 
 
 def test_hundreds_of_queues_may_differ_from_their_definitions(node, tmp_path):
@@ -155,3 +163,14 @@ def test_eval_answers_questions_about_the_node(node):
     expressions = "node().", "rabbit:is_booted(node()).", "application:get_env(rabbit, plugins_dir)."
     answers = [Ctl(server)("eval", expression).strip() for expression in expressions]
     assert answers == [server.api().get("overview")["node"], "true", "undefined"]
+
+
+def test_eval_answers_the_health_check_of_docker(node):
+    check = """{ true, rabbit_app_booted_and_running } = { rabbit:is_booted(node()), rabbit_app_booted_and_running },
+        { [], no_alarms } = { rabbit:alarms(), no_alarms },
+        [] /= rabbit_networking:active_listeners(),
+        rabbitmq_node_is_healthy."""
+    ctl = Ctl(node())
+    assert ctl("eval", check).strip() == "rabbitmq_node_is_healthy"
+    ctl("set_disk_free_limit", "1000000GB")
+    assert "local-alarms" in ctl("eval", check, code=69)

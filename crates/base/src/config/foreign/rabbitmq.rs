@@ -172,6 +172,8 @@ pub(in crate::config) fn translate(
     out.set_derived("mqtt_translation", "plain");
     out.set_derived("mqtt_anonymous_user", "guest");
     out.set_derived("stomp_names_rabbitmq", true);
+    // The file may keep MQTT off, or on loopback, although the management port is public.
+    out.set_derived("http_mqtt_always", false);
 
     let plugins_file = environment
         .get("RABBITMQ_ENABLED_PLUGINS_FILE")

@@ -38,9 +38,12 @@ fn assert_settings(files: &[(&str, &str)], variables: &str, expected: &str) {
     for (key, value) in expected.parse::<Table>().unwrap() {
         assert_eq!(found[&key], value, "{key}");
     }
-    // The printed TOML is equivalent, but for the hash of the password.
+    // The printed TOML is equivalent, but for the passwords.
     let (mut reloaded, notices) = load(&[("printed", &settings.to_toml())], "").unwrap();
     reloaded.default_pass.clone_from(&settings.default_pass);
+    reloaded
+        .mqtt_anonymous_password
+        .clone_from(&settings.mqtt_anonymous_password);
     assert_eq!((reloaded, notices), (settings, Vec::new()));
 }
 

@@ -293,9 +293,8 @@ fn translate_anonymous_user(
 
 /// Translates `entry`, which is `mqtt.allow_anonymous = true`.
 ///
-/// Menzil does not check the password of the anonymous user. Remote clients are therefore allowed
-/// only if the file is known to create `user` with the password that RabbitMQ would use for
-/// anonymous logins.
+/// Remote clients are allowed only if the file is known to create `user` with the password that
+/// RabbitMQ would use for anonymous logins, and only for as long as the user has that password.
 fn allow_anonymous_mqtt(
     user: &str,
     entry: &Entry,
@@ -319,6 +318,7 @@ fn allow_anonymous_mqtt(
         .map_or(user == GUEST, |names| names.contains(&user.into()));
 
     if is_created && !is_loopback_only {
+        out.set_derived("mqtt_anonymous_password", password);
         return out.set("mqtt_anonymous", "always", entry);
     }
     if !is_loopback_only {

@@ -20,16 +20,17 @@ use crate::text_file::Text;
 
 /// Parts of the names of options and applications that restrict access.
 #[rustfmt::skip]
-const RESTRICTIONS: [&str; 9] = [
-    "auth_", "_query", "ssl_opt", "ssl_config", "_listeners", "loopback_users", "default_user",
-    "allow_anonymous", "trust_store",
+const RESTRICTIONS: [&str; 11] = [
+    "auth", "_query", "ssl_opt", "ssl_config", "ssl_cert", "_listeners", "loopback_users",
+    "default_user", "anonymous", "origins", "trust_store",
 ];
 
 /// The options that are restrictions too if their file has one, such as the default user's password.
-#[rustfmt::skip]
-const RELATED_RESTRICTIONS: [&str; 8] = [
-    "auth", "anonymous", "default_pass", "default_permissions", "listener", "tcp_config", "origins",
-    "ssl_cert",
+const RELATED_RESTRICTIONS: [&str; 4] = [
+    "default_pass",
+    "default_permissions",
+    "listener",
+    "tcp_config",
 ];
 
 /// The options that replace the user `guest` or its permissions. They are restrictions in any file, and
@@ -293,16 +294,26 @@ fn strip_comment_and_spaces(line: &str) -> String {
     stripped
 }
 
-/// Reads arguments such as `-rabbit heartbeat 30 -rabbitmq_management load_definitions "FILE"`.
+/// Reads arguments such as `-rabbit heartbeat 30 -rabbitmq_management load_definitions "FILE"`, and the
+/// files that `-config` names.
 pub(super) fn read_arguments(
     variable: &Entry,
+    environment: Environment<'_>,
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     // The prefix of the current application's keys, or `None` after a flag of the Erlang runtime.
     let mut prefix = None;
-    let mut words = variable.value.split_whitespace();
+    let mut words = split_words(&variable.value).into_iter();
     while let Some(word) = words.next() {
+        if word == "-config" {
+            let name = words.next().unwrap_or_default().trim_matches(['"', '\'']);
+            let path = PathBuf::from(format!("{}.config", name.trim_end_matches(".config")));
+            let text = read(&path)?;
+            read_file(&path, &Text::decode(&text), environment, entries, out)?;
+            prefix = None;
+            continue;
+        }
         if word.starts_with(['-', '+']) {
             prefix = word.strip_prefix('-').and_then(keys::prefix_of);
         }
@@ -356,6 +367,18 @@ fn add_argument(
         entries.insert(entry);
     }
     Ok(())
+}
+
+/// Splits a text at the spaces that are outside double quotes.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut is_quoted = false;
+    let is_separator = |c: char| {
+        is_quoted ^= c == '"';
+        c.is_whitespace() && !is_quoted
+    };
+    text.split(is_separator)
+        .filter(|word| !word.is_empty())
+        .collect()
 }
 
 /// Reads one Erlang term, by joining words until all of their brackets are closed.

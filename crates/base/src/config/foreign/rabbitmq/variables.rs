@@ -78,7 +78,7 @@ pub(super) fn read(
     let get = |name: &str| variable_entry(environment, name);
     for name in ["SERVER_START_ARGS", "SERVER_ADDITIONAL_ERL_ARGS"] {
         if let Some(entry) = get(name) {
-            erlang::read_arguments(&entry, entries, out)?;
+            erlang::read_arguments(&entry, environment, entries, out)?;
         }
     }
     add_default_user(environment, entries)?;

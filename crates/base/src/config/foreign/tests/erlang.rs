@@ -150,3 +150,36 @@ fn a_restriction_that_cannot_apply_stops_the_start() {
         assert!(error.starts_with("advanced.config:1: "), "{terms}: {error}");
     }
 }
+
+#[test]
+fn an_unreadable_file_with_any_restriction_is_an_error() {
+    for option in [
+        "{rabbit, [{anonymous_login_user, none}]}",
+        "{rabbitmq_management, [{disable_basic_auth, true}]}",
+        "{rabbitmq_prometheus, [{authentication, [{enabled, true}]}]}",
+    ] {
+        let terms = format!("[{option},].");
+        let error = load(&[("rabbitmq.conf", ""), ("advanced.config", &terms)], "").unwrap_err();
+        assert!(error.contains("invalid Erlang terms"), "{error}");
+    }
+}
+
+#[test]
+fn arguments_can_name_files_and_have_spaces_in_strings() {
+    let files = [
+        ("rabbitmq.conf", ""),
+        (
+            "extra.config",
+            r#"[{rabbit, [{default_user, <<"ada">>}]}]."#,
+        ),
+    ];
+    let arguments =
+        r#"RABBITMQ_SERVER_START_ARGS=-config DIR/extra -rabbit default_pass <<"b c">>"#;
+    let (settings, _) = load(&files, arguments).unwrap();
+    assert_eq!(
+        [settings.default_user, settings.default_pass],
+        ["ada", "b c"]
+    );
+    let error = load(&files[..1], arguments).unwrap_err();
+    assert!(error.starts_with("extra.config"), "{error}");
+}

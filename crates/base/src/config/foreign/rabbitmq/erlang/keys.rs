@@ -87,7 +87,7 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         }
         // Without any entry, the defaults would apply.
         "auth_backends" | "auth_mechanisms" if term.as_list()?.is_empty() => None,
-        "load_definitions" if term.as_scalar() == Some("none") => Some(Vec::new()),
+        "load_definitions" | "http_log_dir" if term.as_scalar() == Some("none") => Some(Vec::new()),
         "loopback_users" | "default_user_tags" => {
             let flag = |item: &Term| Some((format!("{key}.{}", item.as_scalar()?), "true".into()));
             term.as_list()?.iter().map(flag).collect()
