@@ -250,12 +250,7 @@ impl QueueTable {
 
     /// Gives all MQTT sessions new settings, and leaves the dormant ones dormant.
     pub(crate) fn set_session_settings(&mut self, settings: &Arc<Settings>) {
-        for slot in self
-            .dormant
-            .iter_mut()
-            .flatten()
-            .flat_map(|slot| slot.as_mut())
-        {
+        for slot in self.dormant.iter_mut().flatten().flat_map(AsMut::as_mut) {
             slot.copy.take();
             slot.session.settings = Arc::clone(settings);
         }

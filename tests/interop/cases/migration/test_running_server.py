@@ -353,7 +353,8 @@ def from_afar(address):
 
 @pytest.mark.parametrize("settings, status", [({}, b"404"), ({"http_mqtt_always": "true"}, b"101")])
 def test_the_http_port_does_not_publish_an_mqtt_that_rabbitmq_conf_keeps_local(node, settings, status):
-    server = node("loopback_users = none\nmqtt.allow_anonymous = true\n", proxy_listeners="http", proxy_trusted=HOST, **settings)
+    file = "loopback_users = none\nmqtt.allow_anonymous = true\n"
+    server = node(file, proxy_listeners="http", proxy_trusted=HOST, **settings)
     with from_afar(server.place("http")) as sock:
         sock.sendall(b"GET /ws HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
                      b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
