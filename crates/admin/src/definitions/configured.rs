@@ -1,7 +1,7 @@
 //! The content of the `definitions` setting, from which a start leaves out unusable entries.
 //!
 //! Invariant: leaving out an entry never gives a user access that the file would have removed, and
-//! never lets a queue discard messages that its policy would have kept.
+//! never lets a queue discard messages that the file would have kept.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,24 @@ use menzil_node::auth::users::Users;
 use menzil_node::metadata::changes::VHOST_LIMITS;
 use serde_json::json;
 
-use super::file::{Binding, DefinitionsFile, Policy};
+use super::file::{Binding, DefinitionsFile, Objects, Policy};
 use super::{EntryLocation, ImportError, ParsedDefinitions, plan, syntax};
 
 /// The global parameter with the hash of the files that were last imported at a start.
 pub(super) const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
-/// The policy keys without which messages are discarded.
-const KEEPING_KEYS: [&str; 3] = ["dead-letter-exchange", "alternate-exchange", "overflow"];
-
 /// Parts of the policy keys with which messages are discarded.
 const DISCARDING_KEY_PARTS: [&str; 5] = ["length", "ttl", "expires", "delivery-limit", "age"];
+
+/// The policy keys of plugins that Menzil lacks. Any other unknown key may be a misspelt one.
+const PLUGIN_KEYS: [&str; 2] = ["shards-per-node", "routing-key"];
+
+/// The policy keys and arguments that name an exchange for messages that would be discarded.
+const FALLBACK_KEYS: [&str; 3] = [
+    "dead-letter-exchange",
+    "x-dead-letter-exchange",
+    "alternate-exchange",
+];
 
 const CONNECTIONS_LIMIT: &str = "max-connections";
 
@@ -90,7 +97,7 @@ impl ConfiguredDefinitions {
                 continue;
             }
             if self.may_lose_messages(&error)? {
-                error.what += "; without this policy, its queues could discard messages";
+                error.what += "; without this entry, messages could be discarded";
                 return Err(error);
             }
             let others = self.bindings_with_the_same_cause(&error)?;
@@ -112,7 +119,8 @@ impl ConfiguredDefinitions {
         count >= SKIPPED_MAX && count * file_bytes >= READ_BYTES_MAX
     }
 
-    /// Whether the failed entry is a policy that has both known and unknown keys.
+    /// Whether the failed entry is a policy that has both known and unknown keys, none of which may
+    /// be meant to keep the messages that it discards.
     fn can_reduce_policy(&self, error: &ImportError) -> Result<bool, ImportError> {
         let Some(EntryLocation("policies", index)) = error.entry else {
             return Ok(false);
@@ -125,28 +133,30 @@ impl ConfiguredDefinitions {
             .keys()
             .filter(|key| is_policy_key(key.as_bytes()))
             .count();
+        let is_spelt_right =
+            |key: &String| is_policy_key(key.as_bytes()) || PLUGIN_KEYS.contains(&key.as_str());
         Ok((1..keys.len()).contains(&known_count)
+            && (keys.keys().all(is_spelt_right) || !keys.keys().any(|key| is_discarding(key)))
             && !self.reduced_indexes().any(|other| other == index))
     }
 
-    /// Whether the failed entry is a policy that keeps messages, or could hide one that discards them.
+    /// Whether messages that the failed entry would keep could be discarded without it.
     fn may_lose_messages(&self, error: &ImportError) -> Result<bool, ImportError> {
-        let Some(EntryLocation("policies", index)) = error.entry else {
-            return Ok(false);
-        };
-        let mut policies = self.all_entries()?.objects.policies;
-        let vhost = policies.get(index).map(|policy| policy.vhost.clone());
-        let is_discarding =
-            |key: &String| DISCARDING_KEY_PARTS.iter().any(|part| key.contains(part));
-        let hides_discards = policies.iter_mut().enumerate().any(|(other, policy)| {
-            other != index
-                && Some(&policy.vhost) == vhost.as_ref()
-                && keys_of(policy).is_some_and(|keys| keys.keys().any(is_discarding))
-        });
-        let keys = policies.get_mut(index).and_then(keys_of);
-        let keeps_messages =
-            keys.is_some_and(|keys| KEEPING_KEYS.iter().any(|key| keys.contains_key(*key)));
-        Ok(hides_discards || keeps_messages)
+        let mut objects = self.all_entries()?.objects;
+        Ok(match error.entry {
+            Some(EntryLocation("policies", index)) => {
+                may_keep_messages(&mut objects.policies, index)
+            }
+            Some(EntryLocation("parameters", index)) => objects
+                .parameters
+                .get(index)
+                .is_some_and(|entry| entry.component == plan::OPERATOR_POLICY),
+            // An object that exists with other arguments is kept.
+            Some(location) => {
+                !error.what.contains("inequivalent") && is_on_fallback_route(&objects, location)
+            }
+            None => false,
+        })
     }
 
     fn reduced_indexes(&self) -> impl Iterator<Item = usize> {
@@ -315,4 +325,66 @@ impl ConfiguredDefinitions {
 
 fn keys_of(policy: &mut Policy) -> Option<&mut serde_json::Map<String, serde_json::Value>> {
     policy.parts.definition.as_mut()?.as_object_mut()
+}
+
+fn is_discarding(key: &str) -> bool {
+    DISCARDING_KEY_PARTS.iter().any(|part| key.contains(part))
+}
+
+/// Whether a policy has a say in what its queues discard, or hides another that discards messages.
+fn may_keep_messages(policies: &mut [Policy], index: usize) -> bool {
+    let vhost = policies.get(index).map(|policy| policy.vhost.clone());
+    policies.iter_mut().enumerate().any(|(other, policy)| {
+        let matters = |key: &String| {
+            let keeps = key == "overflow" || FALLBACK_KEYS.contains(&key.as_str());
+            is_discarding(key) || (keeps && other == index)
+        };
+        Some(&policy.vhost) == vhost.as_ref()
+            && keys_of(policy).is_some_and(|keys| keys.keys().any(matters))
+    })
+}
+
+/// Whether an entry is a dead-letter or alternate exchange of the file, or may receive its messages.
+fn is_on_fallback_route(objects: &Objects, EntryLocation(section, index): EntryLocation) -> bool {
+    let definitions = objects.policies.iter().filter_map(|policy| {
+        Some((
+            &policy.vhost,
+            policy.parts.definition.as_ref()?.as_object()?,
+        ))
+    });
+    let queues = objects
+        .queues
+        .iter()
+        .map(|one| (&one.vhost, &one.arguments));
+    let exchanges = objects
+        .exchanges
+        .iter()
+        .map(|one| (&one.vhost, &one.arguments));
+    let settings: Vec<_> = definitions.chain(queues).chain(exchanges).collect();
+    let is_named = |vhost: &Option<String>, keys: &[&str], name: &str| {
+        settings.iter().any(|(own_vhost, values)| {
+            *own_vhost == vhost
+                && keys
+                    .iter()
+                    .any(|key| values.get(*key).is_some_and(|own| own == name))
+        })
+    };
+    let is_from_fallback =
+        |binding: &Binding| is_named(&binding.vhost, &FALLBACK_KEYS, &binding.source);
+    let is_bound = |vhost: &Option<String>, name: &str| {
+        objects.bindings.iter().any(|binding| {
+            binding.vhost == *vhost && binding.destination == name && is_from_fallback(binding)
+        })
+    };
+    match section {
+        "exchanges" => objects.exchanges.get(index).is_some_and(|one| {
+            is_named(&one.vhost, &FALLBACK_KEYS, &one.name) || is_bound(&one.vhost, &one.name)
+        }),
+        "queues" => objects.queues.get(index).is_some_and(|one| {
+            let keys = ["dead-letter-routing-key", "x-dead-letter-routing-key"];
+            is_named(&one.vhost, &keys, &one.name) || is_bound(&one.vhost, &one.name)
+        }),
+        "bindings" => objects.bindings.get(index).is_some_and(is_from_fallback),
+        _ => false,
+    }
 }

@@ -61,7 +61,16 @@ def test_a_start_keeps_a_queue_that_differs_and_imports_the_rest(node, tmp_path)
                      "value": {"max-connections": 0, "max-foo": 1}}]},
     {"policies": [policy("orders", {"max-length": 100}, priority=1.5), policy("default", {"max-length": 2})]},
     {"policies": [policy("orders", {"dead-letter-exchange": "dlx", "max-length": -1})]},
-], ids=["password", "anonymous user", "permission", "topic permission", "limit", "higher policy", "dead letters"])
+    {"policies": [policy("orders", {"max-length": "1000000"})]},
+    {"policies": [policy("orders", {"delivery-limit": -1, "queue-version": "x"})]},
+    {"policies": [policy("orders", {"message-ttl": 1000, "dead-letter-exchnage": "dlx"})]},
+    {"parameters": [{"vhost": "/", "component": "operator_policy", "name": "o",
+                     "value": {"pattern": "", "definition": {"max-length": 100, "other": 1}}}]},
+    {"policies": [policy("orders", {"dead-letter-exchange": "amq.fanout"})],
+     "bindings": [{"vhost": "/", "source": "amq.fanout", "destination": "dead", "destination_type": "queue"}],
+     "queues": [queue("dead", **{"x-message-ttl": "86400000"})]},
+], ids=["password", "anonymous user", "permission", "topic permission", "limit", "higher policy", "dead letters",
+        "higher limit", "delivery limit", "misspelt key", "operator policy", "dead-letter queue"])
 def test_an_unusable_restriction_stops_the_start(tmp_path, content):
     (tmp_path / "file.json").write_text(json.dumps(content))
     error = menzil("server", *NO_PORTS, "--data-dir", tmp_path / "data", "--definitions", tmp_path / "file.json",
