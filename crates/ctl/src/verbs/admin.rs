@@ -232,7 +232,17 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
 }
 
 fn get_messages(context: &Context, fields: &Fields) -> Result<(), Error> {
-    let defaults = json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
+    // Before RabbitMQ 3.7, `requeue=false` removed the messages.
+    let removes = fields
+        .pairs
+        .iter()
+        .any(|(key, value)| key == "requeue" && value == "false");
+    let mode = if removes {
+        "ack_requeue_false"
+    } else {
+        "ack_requeue_true"
+    };
+    let defaults = json!({"count": 1, "ackmode": mode, "encoding": "auto"});
     let messages = fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults)?;
     let columns = "routing_key exchange message_count payload payload_encoding redelivered";
     print_objects(context, &messages, &[], columns);

@@ -139,7 +139,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
         }
         Verb::Enable(Selection { plugins, .. }) => names.extend(require_supported(plugins)?),
         Verb::Disable(Selection { all: true, .. }) => names.clear(),
-        Verb::Disable(Selection { plugins, .. }) => names.retain(|name| !plugins.contains(name)),
+        Verb::Disable(Selection { plugins, .. }) => {
+            names.retain(|name| !plugins.iter().any(|other| depends_on(name, other)));
+        }
         Verb::Set { plugins } => names = require_supported(plugins)?,
     }
     arguments.apply_change(&before, &names)
@@ -295,6 +297,21 @@ fn reload_local_server() -> Result<Option<BTreeSet<&'static str>>, Failure> {
             ),
         )),
     }
+}
+
+/// Whether a plugin is another one or needs it, so that it is disabled with it.
+fn depends_on(name: &str, other: &str) -> bool {
+    let Some(feature) = other.strip_prefix("rabbitmq_") else {
+        return name == other;
+    };
+    name == other
+        || name.starts_with(&format!("rabbitmq_web_{feature}"))
+        || name == format!("{other}_management")
+        || name == format!("{other}_examples")
+        || (feature == "management"
+            && (name.ends_with("_management")
+                || name == "rabbitmq_top"
+                || name == "rabbitmq_tracing"))
 }
 
 /// The plugins that can be enabled.

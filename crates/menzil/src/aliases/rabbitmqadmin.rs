@@ -64,6 +64,8 @@ struct CommandLine {
 impl CommandLine {
     fn parse(words: impl IntoIterator<Item = String>) -> Self {
         let mut line = Self::default();
+        let words: Vec<_> = words.into_iter().collect();
+        let is_version_1 = words.iter().any(|word| word.starts_with("name="));
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
             if word == "-" || !word.starts_with('-') {
@@ -77,7 +79,7 @@ impl CommandLine {
                     .or_else(|| words.next())
                     .unwrap_or_default()
             };
-            if name == "--password" && line.declares_user_in_version_2() {
+            if name == "--password" && !is_version_1 && line.declares_user() {
                 line.fields.push((api_name("password"), value()));
                 continue;
             }
@@ -111,8 +113,8 @@ impl CommandLine {
         line
     }
 
-    /// Whether `--password` is that of a new user. In version 1, the user has `name=NAME`.
-    fn declares_user_in_version_2(&self) -> bool {
+    /// After such a command, version 2 takes `--password` for that of the new user.
+    fn declares_user(&self) -> bool {
         self.command == ["users", "declare"] || self.command == ["declare", "user"]
     }
 
@@ -153,6 +155,10 @@ impl CommandLine {
     fn translate_fields(&mut self) {
         if let Some(file) = self.take_field("file") {
             self.command.push(file);
+        }
+        if self.command == ["declare", "user"] && self.fields.iter().all(|(name, _)| name != "tags")
+        {
+            self.fields.push(("tags".to_owned(), String::new()));
         }
         if self.command == ["declare", "queue"]
             && let Some(kind) = self.take_field("type")
@@ -278,7 +284,11 @@ mod tests {
             ),
             (
                 "-u ada --password a users declare --name y --password b",
-                "--username=ada --password=a --formatter=pretty_table declare user name=y password=b",
+                "--username=ada --password=a --formatter=pretty_table declare user name=y password=b tags=",
+            ),
+            (
+                "declare user --password=a name=y password=b",
+                "--password=a --username=guest --formatter=pretty_table declare user name=y password=b",
             ),
             (
                 "--non-interactive get messages --queue q",

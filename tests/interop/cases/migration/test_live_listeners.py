@@ -48,6 +48,12 @@ def test_a_listener_follows_its_plugin(sh, port):
         assert str(port) not in sh("rabbitmq-diagnostics listeners")
 
 
+def test_a_plugin_is_disabled_with_those_that_need_it(sh, port):
+    sh("rabbitmq-plugins enable --offline rabbitmq_web_stomp")
+    assert "rabbitmq_web_stomp" in sh("rabbitmq-plugins disable rabbitmq_stomp")
+    assert_closed(port)
+
+
 def test_offline_leaves_the_server_unchanged(sh, port):
     assert "restart" in sh.run("rabbitmq-plugins enable --offline rabbitmq_stomp").stderr
     assert_closed(port)
