@@ -4,14 +4,14 @@
 //! lists of access rules. A client's own roles are tried first, and then the roles of its groups.
 //! Groups, roles and the rules of a role are each sorted by descending priority.
 //!
-//! Invariant: an unusable entry never widens access. Such a client is disabled, a rule that allows is
+//! Invariant: an unusable entry never widens access. Such a client cannot log in, a rule that allows is
 //! left out, and a rule that may deny makes the file unusable. As in mosquitto, a reference to an
 //! undefined name has no effect.
 //!
 //! The types named `…Entry` mirror the JSON, and are resolved into [`Client`] and [`Rule`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::io::Read as _;
 use std::path::Path;
@@ -52,6 +52,8 @@ pub struct Client {
     /// The only client identifier that this user may connect with, if it is restricted.
     pub client_id: Option<String>,
     pub is_disabled: bool,
+    /// Whether its entry is invalid. It cannot log in, but its sessions keep receiving messages.
+    pub is_unusable: bool,
     roles: Vec<usize>,
     groups: Vec<usize>,
 }
@@ -110,7 +112,7 @@ struct RoleEntry {
     rolename: String,
     allowwildcardsubs: Option<bool>,
     #[serde(default)]
-    acls: Vec<AclEntry>,
+    acls: Vec<Value>,
 }
 
 #[derive(Deserialize)]
@@ -230,9 +232,13 @@ impl DynamicSecurity {
             // The name stays defined, so that nobody else can log in with it.
             let client = client.unwrap_or_else(|error| {
                 self.skipped
-                    .push(format!("client {name:?} is disabled: {error}"));
+                    .push(format!("client {name:?} cannot log in: {error}"));
+                let references = entry.get("roles").map(Vec::<Reference>::deserialize);
+                let references = references.and_then(Result::ok).unwrap_or_default();
                 Client {
-                    is_disabled: true,
+                    is_unusable: true,
+                    is_disabled: entry.get("disabled") == Some(&Value::Bool(true)),
+                    roles: resolve_roles(name, &references, roles, &mut Vec::new()),
                     ..Client::default()
                 }
             });
@@ -272,7 +278,7 @@ impl DynamicSecurity {
             }
         }
 
-        if let Some(name) = json.get("anonymousgroup").filter(|name| !name.is_null()) {
+        if let Some(name) = json.get("anonymousgroup") {
             self.anonymous_group = name.as_str().and_then(|name| names.get(name)).copied();
             if self.anonymous_group.is_none() {
                 self.skipped
@@ -311,6 +317,7 @@ impl ClientEntry {
             password: password.transpose()?,
             client_id: self.clientid,
             is_disabled: self.disabled,
+            is_unusable: false,
             roles: resolve_roles(&owner, &self.roles, roles, skipped),
             groups: Vec::new(),
         })
@@ -318,16 +325,27 @@ impl ClientEntry {
 }
 
 impl RoleEntry {
-    /// The role's rules, in the order in which they are tried. Literals come before patterns. Of
-    /// two rules with the same type and topic, only the first counts.
-    fn into_rules(mut self, skipped: &mut Vec<String>) -> Result<Vec<Rule>, String> {
+    /// The role's rules, in the order in which they are tried. Literals come before patterns. A rule
+    /// that allows has no effect after one with the same type and topic.
+    fn into_rules(self, skipped: &mut Vec<String>) -> Result<Vec<Rule>, String> {
+        let mut skip = |error| skipped.push(format!("role {:?}: {error}", self.rolename));
         let mut seen = BTreeSet::new();
-        self.acls.retain_mut(|acl| {
-            acl.acltype.make_ascii_lowercase();
-            seen.insert((acl.acltype.clone(), acl.topic.clone()))
-        });
-        self.acls
-            .sort_by_key(|acl| (!acl.acltype.ends_with("literal"), Reverse(acl.priority)));
+        let mut acls = Vec::new();
+        for entry in &self.acls {
+            match AclEntry::deserialize(entry) {
+                Ok(mut acl) => {
+                    acl.acltype.make_ascii_lowercase();
+                    if seen.insert((acl.acltype.clone(), acl.topic.clone())) || !acl.allow {
+                        acls.push(acl);
+                    }
+                }
+                Err(error) if entry.get("allow") == Some(&Value::Bool(true)) => {
+                    skip(error.to_string())
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        acls.sort_by_key(|acl| (!acl.acltype.ends_with("literal"), Reverse(acl.priority)));
 
         let mut rules = Vec::new();
         if self.allowwildcardsubs == Some(false) {
@@ -337,11 +355,11 @@ impl RoleEntry {
                 allows: false,
             });
         }
-        for acl in self.acls {
+        for acl in acls {
             let allows = acl.allow;
             match acl.into_rule() {
                 Ok(rule) => rules.push(rule),
-                Err(error) if allows => skipped.push(format!("role {:?}: {error}", self.rolename)),
+                Err(error) if allows => skip(error),
                 Err(error) => return Err(error),
             }
         }
@@ -435,21 +453,25 @@ fn section<'a>(json: &'a Value, name: &str) -> Result<&'a [Value], String> {
 }
 
 fn parse_section<T: DeserializeOwned>(json: &Value, name: &str) -> Result<Vec<T>, String> {
+    let mut seen = HashSet::new();
     (1_usize..)
         .zip(section(json, name)?)
+        // An exact repetition says nothing new.
+        .filter(|(_, entry)| seen.insert(*entry))
         .map(|(number, entry)| {
             T::deserialize(entry).map_err(|error| format!("entry {number} of {name}: {error}"))
         })
         .collect()
 }
 
-/// Converts all keys to lower case, because mosquitto ignores their case. The JSON parser's depth
-/// limit bounds the recursion.
+/// Converts all keys to lower case and removes those of `null`, as mosquitto does. The JSON parser's
+/// depth limit bounds the recursion.
 fn with_lowercase_keys(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(with_lowercase_keys).collect(),
         Value::Object(fields) => fields
             .into_iter()
+            .filter(|(_, value)| !value.is_null())
             .map(|(key, value)| (key.to_ascii_lowercase(), with_lowercase_keys(value)))
             .collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,

@@ -244,12 +244,16 @@ def test_an_unusable_entry_of_dynamic_security_costs_only_that_entry(node, ports
     content["clients"] += [{"username": "typed", "disabled": "no", **hashed("pw")}, {"username": "plain"}, {}]
     content["clients"][0]["roles"].append({"rolename": "absent"})
     content["groups"][0]["clients"] = [{"username": "absent"}]
-    content["roles"][0]["acls"].append(acl("send", "#"))
+    content["roles"][0]["acls"] += [acl("send", "#"), {"acltype": SEND, "allow": True}]
+    content["roles"][0]["acls"] += [acl(SEND, "x"), acl(SEND, "x", False, 5)]
+    content["roles"].append(content["roles"][1])
+    content["groups"][0]["roles"] = None
     server = node(secured(tmp_path, ports, content), guest="true")
     assert [is_admitted(ports[1], user) for user in ("admin", "typed", "plain")] == [True, False, False]
     assert [puback(connect(ports[1], "", user), "p/1") == DENIED for user in ("admin", None)] == [False, True]
+    assert puback(connect(ports[1], "", "admin"), "x") == DENIED
     [finding] = [one for one in server.api().get("doctor")["findings"] if one["kind"] == "not_applied"]
-    assert "without 7 items" in finding["text"] and 'client "typed" is disabled' in finding["text"]
+    assert "without 8 items" in finding["text"] and 'client "admin": there is no role' in finding["text"]
 
 
 def test_no_subscription_gets_past_dynamic_security(node, ports, tmp_path):

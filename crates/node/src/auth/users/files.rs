@@ -103,7 +103,7 @@ pub(super) fn read(
         *login = FileLogin {
             password: client.password.or_else(|| login.password.take()),
             client_id: client.client_id,
-            is_disabled: client.is_disabled,
+            is_disabled: client.is_disabled || client.is_unusable,
             has_unusable_hash: login.has_unusable_hash,
         };
     }
