@@ -278,6 +278,8 @@ def test_keys_of_amqp_1_shovels_and_stomp_become_settings(here):
     ("trust_store.providers.1 = http", "put them in trust_store.directory"),
     ("web_mqtt.allow_origins = https://a.example", "web_mqtt.allow_origins.1 = ORIGIN"),
     ("default_permissions.raed = ^x", "unknown key"),
+    ("default_limits.vhosts.1.max_queue = 1", "unknown key"),
+    ("default_policies.operator.a.max_lenght = 1", "unknown key"),
     ("stomp.defualt_user = app", "unknown key"),
     ("management.path_prefix = /api", "hide the API"),
 ])
@@ -285,13 +287,6 @@ def test_a_bad_key_is_named_with_its_line(here, lines, words):
     here.write("rabbitmq.conf", lines)
     done = here.run("--config", "rabbitmq.conf", "--print-config")
     assert done.returncode and "rabbitmq.conf:1: " in done.stderr and words in done.stderr
-
-
-@pytest.mark.parametrize("key", ["default_limits.vhosts.1.max_queue", "default_policies.operator.a.max_lenght"])
-def test_an_unknown_default_is_reported_as_in_0_2_0(here, key):
-    here.write("rabbitmq.conf", f"{key} = 1")
-    done = here.run("--config", "rabbitmq.conf", "--print-config")
-    assert done.returncode == 0 and f"rabbitmq.conf:1: {key} has no effect" in done.stdout + done.stderr
 
 
 def test_print_config_checks_regular_expressions(here):

@@ -10,7 +10,8 @@ use super::Translation;
 use crate::config::ConfigError;
 use crate::config::size::SYNTAX_HINT;
 
-const UNKNOWN_KEY: &str = "RabbitMQ has no such key; correct or remove it";
+/// A misspelt pattern would otherwise apply a limit to every virtual host or queue.
+const UNKNOWN_KEY_ERROR: &str = "unknown key: correct or remove it";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("default_queue_type") {
@@ -54,10 +55,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         let (key, value) = match key {
             "pattern" => ("vhost_pattern", Value::from(entry.value.as_str())),
             "max_connections" | "max_queues" => (key, Value::from(parse_integer(&entry)?)),
-            _ => {
-                out.report_ignored(&entry, UNKNOWN_KEY);
-                continue;
-            }
+            _ => return Err(entry.error(UNKNOWN_KEY_ERROR)),
         };
         insert_at_path(&mut out.table, &["default_limits", name, key], value);
     }
@@ -80,10 +78,7 @@ fn translate_policies(entries: &mut Entries, out: &mut Translation) -> Result<()
                 out.report_ignored(&entry, "Menzil stores everything in its journal");
                 continue;
             }
-            _ => {
-                out.report_ignored(&entry, UNKNOWN_KEY);
-                continue;
-            }
+            _ => return Err(entry.error(UNKNOWN_KEY_ERROR)),
         };
         let key = key.replace('_', "-");
         let path = ["default_policies", name, "definition", &key];

@@ -4,8 +4,8 @@
 //! An option that cannot be applied is reported, unless it is a *restriction*, which limits access.
 //! That stops startup, because ignoring it could admit clients that RabbitMQ refuses.
 //!
-//! Invariant: a file without one of the [`RESTRICTIONS`] or [`PROTECTIONS`] never stops startup, as in
-//! release 0.3.0.
+//! Invariant: a file without one of the [`RESTRICTIONS`], [`PROTECTIONS`] or [`CONFINEMENTS`] never stops
+//! startup, as in release 0.3.0.
 
 mod keys;
 
@@ -40,6 +40,13 @@ const PROTECTIONS: [&str; 4] = [
     "default_permissions",
     "load_definitions",
     "definitions",
+];
+
+/// The options that confine clients in other ways. A file that names one must be readable.
+#[rustfmt::skip]
+const CONFINEMENTS: [&str; 7] = [
+    "exchange", "vhost", "default_vhost", "default_topic_exchange", "restrictions", "proxy_protocol",
+    "connection_max",
 ];
 
 const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
@@ -251,7 +258,7 @@ impl ApplicationOption<'_> {
 
 fn mentions_protection(text: &Text<'_>) -> bool {
     let code: String = code_lines(text).map(|(_, line)| line).collect();
-    let mut names = PROTECTIONS.iter().chain(&["ip"]);
+    let mut names = PROTECTIONS.iter().chain(&["ip"]).chain(&CONFINEMENTS);
     names.any(|name| code.contains(&format!("{{{name},")))
 }
 

@@ -155,6 +155,7 @@ fn a_restriction_that_cannot_apply_stops_the_start() {
 fn an_unreadable_file_with_any_restriction_is_an_error() {
     for option in [
         "{rabbit, [{anonymous_login_user, none}]}",
+        r#"{rabbitmq_mqtt, [{exchange, <<"iot">>}]}"#,
         "{rabbitmq_management, [{disable_basic_auth, true}]}",
         "{rabbitmq_prometheus, [{authentication, [{enabled, true}]}]}",
     ] {
