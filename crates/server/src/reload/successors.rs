@@ -141,6 +141,7 @@ pub(super) fn tls_names(successions: &[Succession<'_>]) -> BTreeMap<String, Stri
 /// Whether the limits on anonymous clients have changed in a way that needs a restart.
 fn has_other_restrictions(old: &Listener, new: &Listener) -> bool {
     old.settings.mqtt_anonymous_user != new.settings.mqtt_anonymous_user
+        || old.settings.mqtt_anonymous_password != new.settings.mqtt_anonymous_password
         || old.settings.mqtt_virtual_host != new.settings.mqtt_virtual_host
         || old.settings.mqtt_exchange != new.settings.mqtt_exchange
         || old.settings.mqtt_certificate_login != new.settings.mqtt_certificate_login

@@ -191,7 +191,7 @@ def test_guest_stays_local_while_a_listener_waits_for_its_new_address(node, port
     assert is_admitted_from_afar()
 
 
-def test_a_session_continues_when_its_name_gets_a_password(node, ports, tmp_path):
+def test_a_session_continues_when_its_name_gets_or_loses_a_password(node, ports, tmp_path):
     server = node(listener(ports[0], True))
     port = server.mqtt_port
     for client_id in "own", "other":
@@ -204,7 +204,8 @@ def test_a_session_continues_when_its_name_gets_a_password(node, ports, tmp_path
     assert resume(port, "own", "ada", present=True).payloads(1) == [b"kept"]
     resume(port, "other", "eve", present=False)
     server.reload(listener(ports[0], True))
-    resume(port, "own", "ada", present=False)
+    resume(port, "own", "ada", present=True)
+    resume(port, "other", "ada", present=False)
 
 
 def issue(folder, name, issuer=None, *extensions):
@@ -366,4 +367,12 @@ def test_remote_anonymous_clients_are_refused_once_the_default_password_has_chan
     server = node("loopback_users = none\nmqtt.allow_anonymous = true\nmqtt.proxy_protocol = true\n")
     assert server.knock(sock=from_afar(server.address())).reason == 0
     server.api().put("users/guest", {"password": "changed", "tags": "administrator"})
+    assert server.knock(sock=from_afar(server.address())).reason == NOT_AUTHORIZED
+
+
+def test_a_reload_admits_no_remote_anonymous_client_whose_password_it_cannot_check(node):
+    file = "loopback_users = none\nmqtt.proxy_protocol = true\nmqtt.allow_anonymous = "
+    server = node(f"{file}false\n")
+    server.api().put("users/guest", {"password": "changed", "tags": "administrator"})
+    assert "needs a restart" in server.reload(f"{file}true\n")
     assert server.knock(sock=from_afar(server.address())).reason == NOT_AUTHORIZED

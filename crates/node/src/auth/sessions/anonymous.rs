@@ -65,10 +65,19 @@ pub fn owns_session(node: &Node, identity: &Identity, client: &SessionClient) ->
         identity.listener_scope.as_bytes(),
     ];
     if !owner.admits(&session_owner(node, identity)) {
-        return false;
+        return has_lost_password_file(node, identity, client);
     }
     let user = owner.name().as_bytes();
     owner.is_anonymous() || !node.users.table().has_name_conflict(user, scopes)
+}
+
+/// Whether the client gives the name of the session's user, on a server that no longer has a password
+/// file. As in mosquitto, it then has all rights of that name.
+fn has_lost_password_file(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
+    matches!(&client.owner, SessionOwner::User(name) if identity.unverified_name.as_ref() == Some(name))
+        && client.listener == identity.listener_scope
+        && node.settings.mqtt_anonymous_user.is_empty()
+        && !node.users.table().has_file_users()
 }
 
 /// The session with that client identifier, if it is offline and belongs to this client.

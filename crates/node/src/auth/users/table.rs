@@ -115,6 +115,12 @@ impl UserTable {
         matches!(self.entries.get(user), Some(Entry::File(_)))
     }
 
+    /// Whether the files of any listener define a user.
+    pub(crate) fn has_file_users(&self) -> bool {
+        let is_from_file = |entry: &Entry| matches!(entry, Entry::File(_));
+        self.entries.values().any(is_from_file)
+    }
+
     /// The number of users whose line in a password file is invalid.
     #[doc(hidden)]
     pub fn unusable_hash_count(&self) -> usize {
