@@ -17,7 +17,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 use crate::parallel;
 pub(crate) use logs::{
-    CLOCK_JUMP_MS, Logs, covers_time, list_log_from, reached_before_jump, restore_point_ms,
+    CLOCK_JUMP_MS, Logs, end_position, list_log_from, reached_before_jump, restore_point_ms,
     without_forks,
 };
 pub(crate) use state::last_state;

@@ -10,7 +10,7 @@ use menzil_journal::backup::Until;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::ClusterState;
-use crate::survey::{Logs, Writer, covers_time, last_state, list_log_from, restore_point_ms};
+use crate::survey::{Logs, Writer, last_state, list_log_from, restore_point_ms};
 use crate::tail::Tail;
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl Bounds {
             )
         };
         let mut logs = list_log_from(archive, &writer.id, base.log_start(), until)?;
-        let reaches_point = covers_time(base, &logs, until);
+        let reaches_point = writer.covers_time(base, &logs, until);
         let mut tail = Tail::Whole;
         let after = read(&logs, &mut tail)?.cluster;
         logs.retain(|(log, _)| Some(log.time_ms) < restore_point_ms(until));

@@ -13,7 +13,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::ClusterState;
 use crate::replicas::{is_majority_unknown, newest_catalog};
-use crate::survey::{Writer, covers_time, list_log_from};
+use crate::survey::{Writer, end_position, list_log_from};
 
 /// What a member's backup shows about its replicas at the restore point.
 pub(super) struct KnownState<'a> {
@@ -98,8 +98,5 @@ fn has_gap_at(
         return Ok(had_joined || has_lost_bases);
     };
     let logs = list_log_from(archive, &writer.id, base.log_start(), until)?;
-    let end = logs
-        .last()
-        .map_or_else(|| base.log_start(), |(log, _)| log.position().next());
-    Ok(!covers_time(base, &logs, until) && end < writer.log_end())
+    Ok(!writer.covers_time(base, &logs, until) && end_position(base, &logs) < writer.log_end())
 }

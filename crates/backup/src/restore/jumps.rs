@@ -11,7 +11,7 @@ use crate::format::format_time;
 use crate::mirror::Mirror;
 use crate::names::{LOG_START, LogPosition};
 use crate::survey::{
-    Logs, Writer, covers_time, list_log_from, reached_before_jump, restore_point_ms, without_forks,
+    Logs, Writer, list_log_from, reached_before_jump, restore_point_ms, without_forks,
 };
 
 /// Restore times are whole seconds, so a smaller step is not reported.
@@ -103,7 +103,7 @@ impl Restore<'_> {
             };
             let list = |until| list_log_from(self.archive, &writer.id, base.log_start(), until);
             if reached_before_jump(&list(Until::End)?, base.time_ms, time_ms).is_none()
-                || !covers_time(base, &list(self.until)?, self.until)
+                || !writer.covers_time(base, &list(self.until)?, self.until)
             {
                 return Ok(false);
             }

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::format::{Continuation, State, format_time};
 use crate::mirror::{Download, Mirror};
 use crate::names::{BaseName, LOG_START, LogPosition, block_key, parse_block_name};
-use crate::survey::{Writer, covers_time, list_log_from, restore_point_ms};
+use crate::survey::{Writer, list_log_from, restore_point_ms};
 
 /// How long before a base a restore point may be. A base contains the journal since the last
 /// checkpoint, so it can be restored to a slightly earlier time.
@@ -330,7 +330,7 @@ impl Restore<'_> {
         if let Some(base) = bases.last() {
             let logs = list_log_from(self.archive, &writer.id, base.log_start(), until)?;
             // A cluster member's backup may end earlier, because other members have the later data.
-            if covers_time(base, &logs, until) || writer.cluster().is_some() {
+            if writer.covers_time(base, &logs, until) || writer.cluster().is_some() {
                 return Ok(bases);
             }
         }

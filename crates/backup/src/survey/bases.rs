@@ -3,7 +3,9 @@
 use menzil_journal::backup::Until;
 
 use super::Writer;
-use super::logs::{CLOCK_JUMP_MS, is_set_back, list_log_from};
+use super::logs::{
+    CLOCK_JUMP_MS, Logs, end_position, end_time_ms, is_set_back, list_log_from, restore_point_ms,
+};
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::names::BaseName;
@@ -25,6 +27,24 @@ impl Writer {
             }
         };
         Ok(self.bases.get(..count).unwrap_or_default())
+    }
+
+    /// Whether a base with its log reaches a time. Times are given in seconds, so a log also covers
+    /// the rest of its last second, unless the objects that followed it are missing.
+    pub(crate) fn covers_time(&self, base: &BaseName, logs: &Logs, until: Until) -> bool {
+        let Some(time_ms) = restore_point_ms(until) else {
+            return true;
+        };
+        let end = end_position(base, logs);
+        let end_ms = end_time_ms(base, logs);
+        let lacks_objects = self
+            .bases
+            .iter()
+            .any(|later| later.generation == end.generation && later.log_start() > end);
+        if lacks_objects {
+            return time_ms <= end_ms;
+        }
+        time_ms <= end_ms.next_multiple_of(1000)
     }
 
     /// Counts the bases up to the one that is closest before a time. After a clock has jumped, the

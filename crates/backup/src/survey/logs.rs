@@ -130,10 +130,10 @@ pub(super) fn is_set_back(logs: &Logs, base: &BaseName) -> bool {
     logs.windows(2).any(goes_back) || base.time_ms > system_ms() + CLOCK_JUMP_MS
 }
 
-/// Whether a base with its log reaches a time, to within the second that times are given in.
-pub(crate) fn covers_time(base: &BaseName, logs: &Logs, until: Until) -> bool {
-    restore_point_ms(until)
-        .is_none_or(|time| time <= end_time_ms(base, logs).next_multiple_of(1000))
+/// Returns the position after a base and its log.
+pub(crate) fn end_position(base: &BaseName, logs: &Logs) -> LogPosition {
+    logs.last()
+        .map_or_else(|| base.log_start(), |(log, _)| log.position().next())
 }
 
 #[cfg(test)]

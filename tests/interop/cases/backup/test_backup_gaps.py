@@ -162,6 +162,17 @@ def test_a_salvage_is_not_suggested_without_a_manifest(site, store, node):
     assert "--partial" not in failed_restore(site, store)
 
 
+def test_a_second_whose_last_writes_are_missing_is_not_restored_without_them(site, store):
+    next_second()
+    uploaded(node := site.start(store))
+    save(node, FIRST)
+    point = next_second()
+    backup = take_base(store, node)
+    lose(node)
+    delete_log_from(store, backup, FIRST)
+    assert read(site.restore(store, *point)) == [FIRST]
+
+
 def test_a_time_that_most_members_lack_needs_partial(site, store):
     cluster = site.cluster(3, store)
     uploaded(*cluster)
