@@ -449,8 +449,39 @@ fn ever_new_queues_are_stopped_for_their_own_memory() {
         world.publish("", &queue, "result");
         is_held
     });
-    assert!(matches!(stopped_at, Some(75..=130)), "{stopped_at:?}");
+    assert!(matches!(stopped_at, Some(175..=230)), "{stopped_at:?}");
     assert!(may_publish_bytes(&mut world, publisher, "old", 100));
+}
+
+#[test]
+fn a_few_new_queues_are_not_blamed_for_the_many_of_another_virtual_host() {
+    let pressure = Pressure {
+        disk: Stage::Normal,
+        memory: Stage::Blocking {
+            headroom_bytes: 1 << 20,
+        },
+    };
+    let mut worlds = [world_with(&[], pressure), world_with(&[], pressure)];
+    let mut known = Weights::default();
+    for number in 0..2000 {
+        for world in worlds.iter_mut().take(if number < 1997 { 1 } else { 2 }) {
+            world.declare(&number.to_string());
+            world.publish("", &number.to_string(), "result");
+        }
+        if number % 100 == 99 || number > 1990 {
+            let mut measured = Weights::default();
+            for world in &mut worlds {
+                let mut review = BacklogReview::default();
+                while world
+                    .shard
+                    .review_backlogs(&mut review, &known, &mut measured)
+                {}
+            }
+            known = measured;
+        }
+    }
+    let has_blocks = worlds.map(|world| world.shard.has_blocks());
+    assert_eq!(has_blocks, [true, false]);
 }
 
 #[test]

@@ -36,12 +36,15 @@ const WRITER_BYTES_MAX: u64 = 16 << 20;
 /// With less headroom, dead letters could use up the space before a review sees it.
 const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
 const EXHAUSTED_ROUTES_MAX: usize = 64;
+const NEW_QUEUES_MIN: u64 = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     pub(super) pressure: Pressure,
     /// The number of the first queue that was declared since a limit came near.
     pub(super) first_new_queue: u64,
+    /// How many of those had messages and no consumer at the last review.
+    pub(super) new_queue_count: u64,
     /// What the last review knew of the node's blocked backlogs.
     pub(super) known: Weights,
     pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
@@ -73,8 +76,10 @@ pub(super) struct TrackedBacklog {
     pub(super) was_blocked_jointly: bool,
     /// Whether it is one of the many small backlogs that were blocked when the shard started.
     pub(super) was_found: bool,
-    /// Whether it was declared near the limit, so that the queue itself counts as growth.
+    /// Whether it was declared near the limit.
     pub(super) is_new: bool,
+    /// Whether many others were too, so that the queue itself counts as growth.
+    pub(super) is_one_of_many: bool,
     /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
@@ -153,6 +158,7 @@ impl TrackedBacklog {
             was_blocked_jointly: false,
             was_found: false,
             is_new: false,
+            is_one_of_many: false,
             forwarded_bytes: 0,
             collection: None,
             pinned: None,
@@ -175,7 +181,7 @@ impl TrackedBacklog {
         if let Some(pinned) = &mut self.pinned {
             measurement.disk_bytes += pinned.update(&measurement);
         }
-        if self.is_new && !measurement.is_empty() && !measurement.is_consumed() {
+        if self.is_one_of_many && !measurement.is_empty() && !measurement.is_consumed() {
             measurement.memory_bytes += QUEUE_MEMORY_BYTES;
         }
         self.growth.update(&measurement);
@@ -496,6 +502,11 @@ impl Blocks {
             && !measurement.is_offline_session
     }
 
+    /// Whether the number of queues is what grows in this virtual host.
+    pub(super) fn has_many_new_queues(&self) -> bool {
+        self.new_queue_count >= NEW_QUEUES_MIN
+    }
+
     /// Like [`Self::track`], for a queue that may be a member of a group of offline sessions.
     fn track_queue(
         &mut self,
@@ -533,8 +544,10 @@ impl Blocks {
             return false;
         }
         let is_new = matches!(id, BacklogId::Queue(queue) if self.is_new(queue, &measurement));
+        let is_one_of_many = is_new && self.has_many_new_queues();
         let tracked = self.tracked.entry(id).or_insert_with(|| TrackedBacklog {
             is_new,
+            is_one_of_many,
             ..TrackedBacklog::new(&measurement)
         });
         if matches!(id, BacklogId::Queue(queue) if queue.is_backlog()) {

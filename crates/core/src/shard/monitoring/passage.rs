@@ -285,7 +285,7 @@ impl Shard {
             return None;
         } else if on_disk.is_some() && (would_swell || is_unmeasured_session) {
             on_disk?
-        } else if is_unused && blocks.is_new(id, &measurement) {
+        } else if is_unused && blocks.has_many_new_queues() && blocks.is_new(id, &measurement) {
             in_memory?
         } else {
             return None;

@@ -43,6 +43,7 @@ pub struct BacklogReview {
     /// The next member of the groups of offline sessions. They come before the tracked backlogs.
     next_member: u64,
     next: BacklogId,
+    new_queue_count: u64,
     /// The number of blocked backlogs.
     pub blocked_count: u64,
     /// The ten largest of them, in descending order. Groups of offline sessions come first.
@@ -197,8 +198,14 @@ impl Shard {
             self.update_tracked_backlog(id);
             self.block_or_weigh_backlog(id, known, measured);
             self.report_if_blocked(id, review);
+            let tracked = self.monitoring.blocks.tracked.get(&id);
+            review.new_queue_count +=
+                u64::from(tracked.is_some_and(|own| own.is_new && !own.growth.is_drained));
         }
         let blocks = &mut self.monitoring.blocks;
+        if next.is_none() {
+            blocks.new_queue_count = review.new_queue_count;
+        }
         blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
         blocks.ended_count += u64::from(std::mem::take(&mut blocks.has_waiting_commit));
         if blocks.blocked_count == 0 {
@@ -313,7 +320,7 @@ impl Shard {
             return;
         };
         // A block would add much to the memory of such a queue. Further ones are stopped instead.
-        let is_tiny = tracked.is_new
+        let is_tiny = tracked.is_one_of_many
             && blocks.blocked_count >= TINY_BLOCKS_MAX
             && blocks.pressure.disk == Stage::Normal
             && tracked.growth.bytes(Resource::Memory) < 2 * QUEUE_MEMORY_BYTES;
@@ -329,7 +336,7 @@ impl Shard {
         if tracked.was_found {
             measured.add_small(Resource::Disk, tracked.growth.own_bytes(Resource::Disk));
         }
-        if tracked.is_new && !tracked.growth.is_drained {
+        if tracked.is_one_of_many && !tracked.growth.is_drained {
             measured.add_small(Resource::Memory, QUEUE_MEMORY_BYTES);
         }
         for resource in Resource::ALL {
@@ -347,7 +354,7 @@ impl Shard {
                     growth.taken_bytes(resource),
                 );
             }
-            if tracked.block.is_none() {
+            if tracked.block.is_none() && !is_tiny {
                 let growth = &tracked.growth;
                 measured.add(resource, growth.is_drained, growth.weight(resource));
                 measured.add_level(resource, growth.is_drained, growth.level_bytes(resource));

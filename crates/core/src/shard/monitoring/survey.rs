@@ -14,6 +14,9 @@ use crate::shard::{QUEUES_PER_SCAN, Shard};
 /// Smaller backlogs cost more to track than they take.
 const SMALL_BYTES_MIN: u64 = 4 << 10;
 
+/// A smaller store of retained messages is probably steady, and not what has used up the space.
+const RETAINED_HEADROOMS: u64 = 4;
+
 /// The backlogs that a survey looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survey {
@@ -23,6 +26,8 @@ pub enum Survey {
     Abandoned,
     /// Small ones that are not being drained.
     Small,
+    /// All large ones, including those that cannot grow.
+    Large,
 }
 
 impl Shard {
@@ -44,12 +49,14 @@ impl Shard {
             let is_drained =
                 measurement.is_consumed() || tracked.is_some_and(|own| own.growth.is_drained);
             let is_large = measurement.disk_bytes > IGNORED_GROWTH_BYTES;
-            if is_drained == (survey == Survey::Drained)
-                && is_large == (survey != Survey::Small)
-                && !id.is_backlog()
-                && !measurement.is_at_limit
-                && measurement.disk_bytes > SMALL_BYTES_MIN
-            {
+            let can_be_blocked = !id.is_backlog() && !measurement.is_at_limit;
+            let is_selected = match survey {
+                Survey::Drained => is_large && can_be_blocked && is_drained,
+                Survey::Abandoned => is_large && can_be_blocked && !is_drained,
+                Survey::Small => !is_large && can_be_blocked && !is_drained,
+                Survey::Large => is_large,
+            };
+            if is_selected && measurement.disk_bytes > SMALL_BYTES_MIN {
                 backlogs.push((id, measurement.disk_bytes));
             }
         }
@@ -103,17 +110,21 @@ impl Shard {
         self.monitoring.update_flags();
     }
 
-    /// Blocks the retained messages if they take more of a resource than is left.
+    /// Blocks the retained messages if they take several times what is left of a resource.
     #[doc(hidden)]
     pub fn block_large_retained(&mut self) {
         let measurement = Measurement::of_retained(&self.sessions);
         let blocks = &mut self.monitoring.blocks;
-        let resource = if blocks.pressure.disk.blocks_weight(measurement.disk_bytes) {
+        let resource = if blocks
+            .pressure
+            .disk
+            .blocks_weight(measurement.disk_bytes / RETAINED_HEADROOMS)
+        {
             Resource::Disk
         } else if blocks
             .pressure
             .memory
-            .blocks_weight(measurement.memory_bytes)
+            .blocks_weight(measurement.memory_bytes / RETAINED_HEADROOMS)
         {
             Resource::Memory
         } else {

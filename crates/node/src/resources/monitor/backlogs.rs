@@ -65,8 +65,8 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     for shard in &shards {
         shard.block_large_retained();
     }
-    let large_bytes = block_larger(node, &shards, Survey::Abandoned, 0);
-    block_larger(node, &shards, Survey::Small, large_bytes);
+    block_larger(node, &shards, Survey::Abandoned);
+    block_larger(node, &shards, Survey::Small);
 
     // Until the shards know the sums of their blocked backlogs, ever new ones would be admitted.
     shards.retain(|shard| shard.has_blocks());
@@ -81,8 +81,7 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     }
 }
 
-/// Returns the disk space of the surveyed backlogs. `other_bytes` is that of the larger ones.
-fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey, other_bytes: u64) -> u64 {
+fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey) {
     let mut surveys = Vec::new();
     let mut sizes = Vec::new();
     for shard in shards {
@@ -92,14 +91,14 @@ fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey, other_
             surveys.push((shard, headroom_bytes, backlogs));
         }
     }
-    if sizes.is_empty() {
-        return 0;
+    if sizes.is_empty() || (survey == Survey::Small && may_be_shared(node, &sizes)) {
+        return;
     }
-    merge_shared(&mut sizes, stored_bytes(node).saturating_sub(other_bytes));
+    merge_shared(&mut sizes, stored_bytes(node));
     let total_bytes: u64 = sizes.iter().sum();
     let count = sizes.len() as u64;
     if survey != Survey::Abandoned && count < Weights::MANY_BACKLOGS {
-        return total_bytes;
+        return;
     }
     let mut blocked_count = 0;
     for (shard, headroom_bytes, backlogs) in surveys {
@@ -111,7 +110,17 @@ fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey, other_
             }
         }
     }
-    total_bytes
+}
+
+/// Whether small backlogs are larger than what is stored beside the large ones.
+fn may_be_shared(node: &Node, sizes: &[u64]) -> bool {
+    let mut other_bytes = stored_bytes(node);
+    for shard in node.shards.all() {
+        for (_, bytes) in shard.survey_backlogs(Survey::Large) {
+            other_bytes = other_bytes.saturating_sub(bytes);
+        }
+    }
+    sizes.iter().sum::<u64>() > other_bytes + other_bytes / 4
 }
 
 /// Backlogs whose sizes add up to much more than is stored share their messages. Those of about the
@@ -179,7 +188,7 @@ impl BacklogMonitor {
             {
                 let shards: Vec<_> = node.shards.all().collect();
                 for survey in [Survey::Abandoned, Survey::Drained] {
-                    block_larger(node, &shards, survey, 0);
+                    block_larger(node, &shards, survey);
                 }
                 self.surveyed_at = Some(Instant::now());
             }
