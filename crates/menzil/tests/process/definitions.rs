@@ -283,6 +283,10 @@ fn a_start_skips_an_unusable_entry_and_makes_nothing_for_an_unreadable_file() {
             let (code, error) = start(&data, &file, &[]);
             assert!(code == Some(1) && error.contains(told), "{error}");
             assert!(!data.exists(), "{content}");
+        } else if told.starts_with("policies") || told.starts_with("parameters") {
+            let (code, error) = start(&data, &file, &[]);
+            assert!(code == Some(1) && error.contains(told), "{error}");
+            assert!(error.contains("messages could be discarded"), "{error}");
         } else {
             let finding = skipped_at_start(&data, &file, &[]);
             assert!(finding.contains(told), "{content}: {finding}");
