@@ -266,6 +266,40 @@ fn late_readings_among_evenly_spaced_ones_add_no_excursion() {
     }
 }
 
+#[test]
+fn an_overlapping_stretch_is_reported_beside_a_longer_one() {
+    let directory = TempDir::new().unwrap();
+    let mut collection =
+        Collection::new(&Store::sqlite(directory.path()), Condition::Above(8.0), 300);
+    let minutes = |range: std::ops::Range<i64>, offset, value| {
+        range.map(move |minute| (0, START + minute * MINUTE + offset, value))
+    };
+    collection.append(NOW, &Vec::from_iter(minutes(0..300, 0, 4)));
+    let backlog = minutes(100..130, MINUTE / 2, 25)
+        .chain(minutes(400..440, 0, 10))
+        .chain(minutes(440..441, 0, 4));
+    collection.append(NOW + MINUTE, &Vec::from_iter(backlog));
+    let excursions = collection.outlines();
+    assert!(
+        excursions.iter().any(|(.., peak)| *peak == Some(25.0)),
+        "{excursions:?}"
+    );
+}
+
+#[test]
+fn an_excursion_is_reported_after_a_small_step_back_of_the_clock() {
+    let directory = TempDir::new().unwrap();
+    let mut collection =
+        Collection::new(&Store::sqlite(directory.path()), Condition::Above(8.0), 300);
+    for minute in 0..18 {
+        let arrival = START + minute * MINUTE;
+        let step = if minute < 10 { 0 } else { 150_000 };
+        let value = if (10..17).contains(&minute) { 12 } else { 4 };
+        collection.append(arrival, &[(0, arrival - step, value)]);
+    }
+    assert_eq!(collection.outlines().len(), 1);
+}
+
 test_on_both_sinks!(an_excursion_among_deleted_documents_is_approximate);
 fn an_excursion_among_deleted_documents_is_approximate(store: &Store) {
     let mut collection = Collection::new(store, Condition::Below(2.0), 0);

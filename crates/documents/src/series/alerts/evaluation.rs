@@ -75,6 +75,8 @@ struct Check<'a> {
     /// The stored runs that do not end before the new readings, sorted.
     runs: Vec<Run>,
     clock: Clock,
+    /// How far the clock has fallen behind since the late readings began, if there were any.
+    added_lag_ms: Option<i64>,
 }
 
 impl Evaluator {
@@ -284,6 +286,7 @@ impl Evaluator {
                     definition,
                     runs,
                     clock: Clock::default(),
+                    added_lag_ms: None,
                 };
                 if !check.runs.is_empty() || series.exceeded.contains(number) {
                     checks.push(check);

@@ -72,6 +72,7 @@ pub(super) struct Upload {
 struct Stretch {
     /// The times of the last reading and of one in the middle.
     times: [i64; 2],
+    /// The peak of these readings and of the upload's shorter stretches.
     peak: f64,
 }
 
@@ -246,13 +247,19 @@ impl Upload {
             self.regular_count >= REGULAR_COUNT_MIN
                 && self.interval.abs() <= REGULAR_INTERVAL_MS_MAX
         };
+        if !is_regular {
+            return;
+        }
         let length = (self.regular_count - 1) * self.interval;
-        if is_regular && length.abs() > self.regular_ms {
+        let times = [reading.time, reading.time - length / 2];
+        let peak = self.regular_peak;
+        let longest = self.longest.get_or_insert(Stretch { times, peak });
+        if length.abs() > self.regular_ms {
             self.regular_ms = length.abs();
-            self.longest = Some(Stretch {
-                times: [reading.time, reading.time - length / 2],
-                peak: self.regular_peak,
-            });
+            longest.times = times;
+        }
+        if condition.is_beyond(peak, longest.peak) {
+            longest.peak = peak;
         }
     }
 

@@ -118,6 +118,8 @@ impl Check<'_> {
             .chain(clock.latest)
             .max_by_key(|reading| reading.order())
             .unwrap_or(newest);
+        let lag = |reading: Reading| reading.id / 1000 - reading.time;
+        self.added_lag_ms = clock.latest.map(|earlier| lag(latest) - lag(earlier));
         clock.latest = Some(latest);
         if readings.contains(&latest) {
             clock.record_latest(latest, self.definition.for_seconds);

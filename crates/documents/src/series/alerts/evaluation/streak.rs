@@ -2,8 +2,8 @@
 //!
 //! A *streak* is a run in the order and with the times of arrival. It begins with a late reading,
 //! and ends with the next reading in range, or once another run of its series is firing. Before it
-//! fires, it also ends with a reading that is later than all others. It has no effect on the other
-//! runs, so the excursions in a backlog remain exact.
+//! fires, it also ends with a reading that is later than all others, unless the clock was set back.
+//! It has no effect on the other runs, so the excursions in a backlog remain exact.
 
 use std::collections::HashSet;
 
@@ -16,6 +16,8 @@ use crate::series::summary::Reading;
 
 /// A backlog that arrives faster than this is reported only by its own times.
 const STREAK_SECONDS_MIN: u64 = 10;
+/// The variation of the network's delay that is not taken for a step of the clock.
+const JITTER_MS: i64 = 1000;
 
 /// The evaluation of one series' streaks.
 pub(super) struct Streak<'a> {
@@ -26,7 +28,7 @@ pub(super) struct Streak<'a> {
     open: Vec<Run>,
     /// The readings after this id are late.
     latest_id: i64,
-    /// The reading that is later than all others.
+    /// The reading that is later than all others, unless the clock was set back.
     current_id: Option<i64>,
 }
 
@@ -39,16 +41,30 @@ impl<'a> Check<'a> {
             .collect()
     }
 
+    /// Whether `current` follows late readings that no step back of the clock explains. After such a
+    /// step, readings are late for at most the length of the step.
+    fn has_kept_time(&self, current: Reading, open: &[Run]) -> bool {
+        let late_ms = open
+            .first()
+            .map_or(0, |run| (current.id - run.span.first.id) / 1000);
+        self.added_lag_ms
+            .is_some_and(|lag_ms| lag_ms < JITTER_MS.max(late_ms - JITTER_MS))
+    }
+
     /// Call it after the clock has been checked. Returns `None` if there can be no streak.
     pub(super) fn streak(&self, open: Vec<Run>) -> Option<Streak<'a>> {
         let latest = self.clock.backlog.and(self.clock.latest);
+        let current = self
+            .clock
+            .latest
+            .filter(|current| self.has_kept_time(*current, &open));
         (latest.is_some() || !open.is_empty()).then(|| Streak {
             series: self.series,
             number: self.number,
             definition: self.definition,
             open,
             latest_id: latest.map_or(i64::MAX, |reading| reading.id),
-            current_id: self.clock.latest.map(|reading| reading.id),
+            current_id: current.map(|reading| reading.id),
         })
     }
 }
