@@ -447,7 +447,7 @@ def an_absent_subscriber_returns(run: Repair) -> None:
     phone.disconnect()
     run.traffic = publish
     finding = run.finding("mqtt_session_drops")
-    assert "with the messages that it holds" in finding["fix"] and "loses transient" in finding["fix"], finding
+    assert "with the messages that it holds" in finding["fix"] and "menzil ctl reload" in finding["fix"], finding
     phone = connect("phone")
     assert len(set(phone.payloads(10))) == 10
     run.traffic = exchange
