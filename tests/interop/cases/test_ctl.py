@@ -54,7 +54,7 @@ def test_every_column_is_one_that_the_api_has(ctl):
     conn.call(channel, "basic.qos", prefetch_count=1)
     conn.call(channel, "basic.consume", queue="q", exclusive=True)
     conn.call(channel, "queue.bind", queue="q", exchange="amq.topic", arguments={"a": [1, "x"], "b": True})
-    ctl("set_policy", "p", ".", '{"max-length":9,"alternate-exchange":"x"}')
+    ctl("set_policy", "p", ".", '{"max-length":9,"alternate-exchange":"x","delivery-rate":"50/s","max-unacked":1}')
     ctl("set_operator_policy", "o", ".", '{"max-length":8}')
     ctl("update_vhost_metadata", "/", "--description", "d", "--default-queue-type", "classic")
     empty = []
