@@ -340,7 +340,7 @@ impl RoleEntry {
                     }
                 }
                 Err(error) if entry.get("allow") == Some(&Value::Bool(true)) => {
-                    skip(error.to_string())
+                    skip(error.to_string());
                 }
                 Err(error) => return Err(error.to_string()),
             }

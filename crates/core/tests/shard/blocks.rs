@@ -461,7 +461,7 @@ fn a_few_new_queues_are_not_blamed_for_the_many_of_another_virtual_host() {
             headroom_bytes: 1 << 20,
         },
     };
-    let mut worlds = [world_with(&[], pressure), world_with(&[], pressure)];
+    let mut worlds: Vec<_> = (0..2).map(|_| world_with(&[], pressure)).collect();
     let mut known = Weights::default();
     for number in 0..2000 {
         for world in worlds.iter_mut().take(if number < 1997 { 1 } else { 2 }) {
@@ -480,7 +480,10 @@ fn a_few_new_queues_are_not_blamed_for_the_many_of_another_virtual_host() {
             known = measured;
         }
     }
-    let has_blocks = worlds.map(|world| world.shard.has_blocks());
+    let has_blocks: Vec<_> = worlds
+        .iter()
+        .map(|world| world.shard.has_blocks())
+        .collect();
     assert_eq!(has_blocks, [true, false]);
 }
 

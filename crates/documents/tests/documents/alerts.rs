@@ -274,11 +274,11 @@ fn an_overlapping_stretch_is_reported_beside_a_longer_one() {
     let minutes = |range: std::ops::Range<i64>, offset, value| {
         range.map(move |minute| (0, START + minute * MINUTE + offset, value))
     };
-    collection.append(NOW, &Vec::from_iter(minutes(0..300, 0, 4)));
+    collection.append(NOW, &minutes(0..300, 0, 4).collect::<Vec<_>>());
     let backlog = minutes(100..130, MINUTE / 2, 25)
         .chain(minutes(400..440, 0, 10))
         .chain(minutes(440..441, 0, 4));
-    collection.append(NOW + MINUTE, &Vec::from_iter(backlog));
+    collection.append(NOW + MINUTE, &backlog.collect::<Vec<_>>());
     let excursions = collection.outlines();
     assert!(
         excursions.iter().any(|(.., peak)| *peak == Some(25.0)),
