@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_cluster::write_checkpoint_fact;
-use menzil_core::Shard;
 use menzil_journal::{CheckpointError, Space};
 use menzil_model::{Fact, ShardId};
 
@@ -113,7 +112,7 @@ fn update_size_estimate(node: &Node) -> u64 {
     let copy_bytes = node
         .shards
         .all()
-        .map(|shard| shard.inspect(Shard::checkpoint_copy_bytes))
+        .map(|shard| shard.checkpoint_copy_bytes())
         .max();
     let memory_bytes = bytes + copy_bytes.unwrap_or(0);
     node.alarms.checkpoint_bytes.store(memory_bytes, Relaxed);

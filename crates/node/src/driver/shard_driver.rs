@@ -430,6 +430,14 @@ impl ShardDriver {
         bytes
     }
 
+    /// Estimates the memory of the copies from which the shard's checkpoint is written.
+    pub(crate) fn checkpoint_copy_bytes(&self) -> u64 {
+        (0..)
+            .step_by(QUEUES_PER_SCAN)
+            .map_while(|start| self.inspect(|shard| shard.checkpoint_copy_bytes(start)))
+            .sum()
+    }
+
     /// Prepares the shard for a clean shutdown.
     pub(crate) fn stop(&self, node: &Node) {
         let mut log = node.log.shard_log(self.id, &self.commit_progress);

@@ -33,6 +33,15 @@ impl QueueIndex {
         pages.sum::<u64>() + tail + (decoded + requeued) * ENTRY_PACKED_BYTES
     }
 
+    /// Estimates the memory of [`Self::snapshot_for_checkpoint`], which shares the pages.
+    pub(crate) fn checkpoint_copy_bytes(&self) -> u64 {
+        if !self.durable {
+            return 0;
+        }
+        let listed = self.head.len() + self.tail.len() + self.requeued.len();
+        (listed as u64 + self.unacked.len() + self.delayed_count()) * size_of::<QueueItem>() as u64
+    }
+
     /// Loads a page of entries from a checkpoint.
     pub(crate) fn load_entries_from_checkpoint(&mut self, packed: Packed, summary: PackedSummary) {
         // The page can stay encoded only if it follows existing entries. Otherwise its entries are

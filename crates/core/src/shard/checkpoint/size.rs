@@ -62,11 +62,19 @@ impl Shard {
         Some(bytes.chain(dormant).sum())
     }
 
-    /// Estimates the memory of the copies of all queues, from which a checkpoint is written.
+    /// Estimates the memory of the copies from which a checkpoint is written, for the queues in
+    /// [`QUEUES_PER_SCAN`] slots from `first_slot`. Returns `None` past the last slot.
     #[doc(hidden)]
-    pub fn checkpoint_copy_bytes(&self) -> u64 {
-        // The list is briefly held twice while it grows.
-        (2 * size_of::<QueueSnapshot>() * self.queues.by_id.slot_count()) as u64
+    pub fn checkpoint_copy_bytes(&self, first_slot: usize) -> Option<u64> {
+        let queues = &self.queues.by_id;
+        let entry_bytes: u64 = queues
+            .values_in_slots(first_slot, QUEUES_PER_SCAN)?
+            .map(|queue| queue.index.checkpoint_copy_bytes())
+            .sum();
+        let slot_count = queues.slot_count().saturating_sub(first_slot);
+        // The list of queues is briefly held twice while it grows.
+        let list_bytes = 2 * size_of::<QueueSnapshot>() * slot_count.min(QUEUES_PER_SCAN);
+        Some(entry_bytes + list_bytes as u64)
     }
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
