@@ -10,6 +10,7 @@
 
 mod backlog;
 mod blocks;
+mod collection;
 mod cost;
 mod discard;
 mod event;

@@ -159,12 +159,11 @@ impl Drop for Claim<'_> {
     }
 }
 
-/// Near the disk limit, tells the shard what retention has left of the collection, so that it is not
-/// blamed for the growth of the others in its file.
+/// Near the disk limit, tells the shard the size of the collection, so that it is blamed for its own
+/// documents and not for those of the others in its file.
 pub(super) fn report_size(target: &Target<'_>) {
     // After an error, the previous size applies until the next trim.
-    if target.rules.deletes_documents()
-        && headroom(target).is_some()
+    if headroom(target).is_some()
         && let Ok(collections) = target.sink.collections()
         && let Some(own) = collections
             .iter()

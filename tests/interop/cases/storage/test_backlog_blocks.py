@@ -246,6 +246,32 @@ def test_a_collection_is_blocked_for_the_growth_of_its_file(node):
     assert "collection 'readings'" in flood(publisher, "amq.topic", "t", body, wait_until_stored)[0]
 
 
+def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=176m", small_disk], check=True)
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB", "segment_bytes=16MiB"])) as node:
+        node.start()
+        put_rule(node, "readings", topic="t")
+        put_rule(node, "small", topic="small")
+
+        def wait_until_stored(_):
+            until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
+
+        flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
+        for _ in range(2):
+            node.stop()
+            node.start()
+            reason, count = flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
+            assert "collection 'readings'" in reason
+        assert count * len(body) < 2 * MIB
+        other = node.amqp(confirms=True)
+        assert settled_publish(other, 1, "amq.topic", "small", body, PERSISTENT).name == "basic.ack"
+        publisher = node.amqp(confirms=True)
+        assert flood(publisher, "amq.topic", "t", body)[1] == 0
+        put_rule(node, "readings", topic="t", max_documents=1)
+        publisher.expect(0, "connection.unblocked")
+
+
 def test_a_collection_at_its_retention_is_not_blamed_for_another(node):
     put_rule(node, "ring", topic="ring", max_documents=2)
     put_rule(node, "readings", topic="t")

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Group, Measurement, QUEUE_MEMORY_BYTES};
+use super::collection::CollectionShare;
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
 use super::offline::{Members, OfflineSessions, TRACKED_SESSIONS_MAX};
@@ -31,8 +32,6 @@ const REASON_BYTES_MAX: usize = 255;
 /// backlog or virtual host has grown by this much, at most `RATE_HALVINGS_MAX` times.
 const BYTES_PER_RATE_HALVING: u64 = 2 << 20;
 const RATE_HALVINGS_MAX: u64 = 8;
-/// The approximate memory of a busy collection's batches and database cache.
-const WRITER_BYTES_MAX: u64 = 16 << 20;
 /// With less headroom, dead letters could use up the space before a review sees it.
 const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
 const EXHAUSTED_ROUTES_MAX: usize = 64;
@@ -53,6 +52,8 @@ pub(super) struct Blocks {
     pub(super) quota: Option<(Quota, BlockReason)>,
     /// The size of the local database file that stores the shard's collections.
     pub(super) database_bytes: u64,
+    /// If the shard has started near the disk limit, the size from which a collection is a likely cause.
+    pub(super) large_collection_bytes: Option<u64>,
     /// The number of times that a block has ended, or has given credit to waiting publishers.
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
@@ -84,30 +85,6 @@ pub(super) struct TrackedBacklog {
     pub(super) forwarded_bytes: u64,
     pub(super) collection: Option<Box<CollectionShare>>,
     pub(super) pinned: Option<Box<Pinned>>,
-}
-
-/// What is needed to estimate a collection's part in the growth of the database file.
-#[derive(Debug)]
-pub(super) struct CollectionShare {
-    database_bytes_min: u64,
-    received_bytes: u64,
-    /// The smallest and the latest size of its documents, if it has a retention.
-    document_bytes: Option<(u64, u64)>,
-}
-
-impl CollectionShare {
-    pub(super) fn set_document_bytes(&mut self, bytes: u64) {
-        let bytes_min = self.document_bytes.map_or(bytes, |(min, _)| min.min(bytes));
-        self.document_bytes = Some((bytes_min, bytes));
-    }
-
-    /// Returns the size of the received messages that retention has not made room for.
-    fn kept_bytes(&self) -> u64 {
-        let growth = self
-            .document_bytes
-            .map_or(u64::MAX, |(min, bytes)| bytes - min);
-        self.received_bytes.min(growth)
-    }
 }
 
 #[derive(Debug)]
@@ -167,16 +144,7 @@ impl TrackedBacklog {
 
     pub(super) fn update(&mut self, mut measurement: Measurement, database_bytes: u64) {
         if let Some(share) = &mut self.collection {
-            share.database_bytes_min = share.database_bytes_min.min(database_bytes);
-            // With its indexes, a document takes up to about twice the size of its message.
-            measurement.disk_bytes +=
-                (database_bytes - share.database_bytes_min).min(2 * share.kept_bytes());
-            measurement.room_percent = None;
-            // The writer uses memory for as long as new messages keep it behind.
-            if self.growth.is_drained {
-                let waiting_bytes = measurement.message_bytes.min(share.received_bytes);
-                measurement.memory_bytes += waiting_bytes.min(WRITER_BYTES_MAX);
-            }
+            share.add_to(&mut measurement, database_bytes, self.growth.is_drained);
         }
         if let Some(pinned) = &mut self.pinned {
             measurement.disk_bytes += pinned.update(&measurement);
@@ -551,11 +519,7 @@ impl Blocks {
             ..TrackedBacklog::new(&measurement)
         });
         if matches!(id, BacklogId::Queue(queue) if queue.is_backlog()) {
-            let share = CollectionShare {
-                database_bytes_min: self.database_bytes,
-                received_bytes: 0,
-                document_bytes: None,
-            };
+            let share = CollectionShare::new(self.database_bytes);
             tracked
                 .collection
                 .get_or_insert_with(|| Box::new(share))
@@ -615,11 +579,9 @@ mod tests {
     fn a_collection_is_blamed_for_memory_only_while_its_writer_is_busy() {
         let weight = |message_bytes, removed_count| {
             let mut tracked = TrackedBacklog::new(&Measurement::default());
-            tracked.collection = Some(Box::new(CollectionShare {
-                database_bytes_min: 0,
-                received_bytes: 1000,
-                document_bytes: None,
-            }));
+            let mut share = CollectionShare::new(0);
+            share.received_bytes = 1000;
+            tracked.collection = Some(Box::new(share));
             let measurement = Measurement {
                 message_bytes,
                 removed_count,

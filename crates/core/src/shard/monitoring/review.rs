@@ -84,6 +84,9 @@ impl Shard {
         if !blocks.pressure.is_near_limit() {
             blocks.first_new_queue = self.next_queue;
         }
+        if pressure.disk == Stage::Normal {
+            blocks.large_collection_bytes = None;
+        }
         blocks.pressure = pressure;
         self.monitoring.update_flags();
     }
@@ -94,14 +97,30 @@ impl Shard {
         self.monitoring.blocks.database_bytes = bytes;
     }
 
-    /// Sets the number and the size of the documents of a collection that has a retention.
+    /// Sets the number and the size of a collection's documents.
     #[doc(hidden)]
     pub fn set_document_bytes(&mut self, backlog: QueueId, count: u64, bytes: u64) {
-        let tracked = &mut self.monitoring.blocks.tracked;
-        if let Some(tracked) = tracked.get_mut(&BacklogId::Queue(backlog))
-            && let Some(share) = &mut tracked.collection
+        let blocks = &mut self.monitoring.blocks;
+        let id = BacklogId::Queue(backlog);
+        let Some(tracked) = blocks.tracked.get_mut(&id) else {
+            return;
+        };
+        let Some(share) = &mut tracked.collection else {
+            return;
+        };
+        share.set_document_bytes(bytes + count * ENTRY_BYTES);
+        if let Some(bytes_min) = blocks.large_collection_bytes
+            && let Stage::Blocking { headroom_bytes } = blocks.pressure.disk
+            && tracked.block.is_none()
+            && share.try_count_all_documents(bytes_min.max(headroom_bytes))
         {
-            share.set_document_bytes(bytes + count * ENTRY_BYTES);
+            let queues = &self.queues.by_id;
+            tracked.update(Measurement::of(queues, backlog), blocks.database_bytes);
+            // The documents were there before, so they do not reduce the share of the next cause.
+            tracked.growth.reset_taken_bytes(Resource::Disk);
+            blocks.blocked_count +=
+                usize::from(tracked.block_for(queues, id, Resource::Disk, false));
+            self.monitoring.update_flags();
         }
     }
 

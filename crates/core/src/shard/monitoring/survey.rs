@@ -110,6 +110,13 @@ impl Shard {
         self.monitoring.update_flags();
     }
 
+    /// Has a collection blocked as soon as it grows, if its documents take more than `bytes_min` and
+    /// more than the remaining disk space. Their size is known only once its writer has stored some.
+    #[doc(hidden)]
+    pub fn watch_large_collections(&mut self, bytes_min: u64) {
+        self.monitoring.blocks.large_collection_bytes = Some(bytes_min);
+    }
+
     /// Blocks the retained messages if they take several times what is left of a resource.
     #[doc(hidden)]
     pub fn block_large_retained(&mut self) {

@@ -66,10 +66,7 @@ impl ShardDriver {
 
     /// See [`Shard::set_document_bytes`].
     pub fn set_document_bytes(&self, backlog: QueueId, count: u64, bytes: u64) {
-        self.state
-            .lock()
-            .shard
-            .set_document_bytes(backlog, count, bytes);
+        self.change_blocks(|shard| shard.set_document_bytes(backlog, count, bytes));
     }
 
     /// Whether the virtual host has a quota, or is near a limit of memory or disk space.
@@ -142,6 +139,11 @@ impl ShardDriver {
 
     pub(crate) fn block_backlog(&self, queue: QueueId, survey: Survey) {
         self.change_blocks(|shard| shard.block_backlog(queue, survey));
+    }
+
+    /// See [`Shard::watch_large_collections`].
+    pub(crate) fn watch_large_collections(&self, bytes_min: u64) {
+        self.change_blocks(|shard| shard.watch_large_collections(bytes_min));
     }
 
     pub(crate) fn block_large_retained(&self) {

@@ -62,8 +62,14 @@ pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
 pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
     let mut shards: Vec<_> = shards.into_iter().collect();
     shards.retain(|shard| apply_pressure(node, shard).is_near_limit());
+    if shards.is_empty() {
+        return;
+    }
+    // A collection that is much smaller than the stored messages has not used up the space.
+    let collection_bytes_min = stored_bytes(node) / 2;
     for shard in &shards {
         shard.block_large_retained();
+        shard.watch_large_collections(collection_bytes_min);
     }
     block_larger(node, &shards, Survey::Abandoned);
     block_larger(node, &shards, Survey::Small);

@@ -1,0 +1,76 @@
+//! The disk space and memory for which a collection is blamed, apart from its waiting messages.
+
+use super::backlog::Measurement;
+use super::growth::IGNORED_GROWTH_BYTES;
+
+/// The approximate memory of a busy collection's batches and database cache.
+const WRITER_BYTES_MAX: u64 = 16 << 20;
+
+/// A collection's part in the database file that it shares with the others of its virtual host.
+#[derive(Debug)]
+pub(super) struct CollectionShare {
+    database_bytes_min: u64,
+    pub(super) received_bytes: u64,
+    documents: Option<DocumentSize>,
+    /// Whether all its documents count, and not only those that it has added near the limit.
+    counts_all_documents: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DocumentSize {
+    bytes: u64,
+    bytes_min: u64,
+}
+
+impl CollectionShare {
+    pub(super) fn new(database_bytes: u64) -> Self {
+        Self {
+            database_bytes_min: database_bytes,
+            received_bytes: 0,
+            documents: None,
+            counts_all_documents: false,
+        }
+    }
+
+    pub(super) fn set_document_bytes(&mut self, bytes: u64) {
+        let bytes_min = self.documents.map_or(bytes, |own| own.bytes_min.min(bytes));
+        self.documents = Some(DocumentSize { bytes, bytes_min });
+    }
+
+    /// Begins to count all documents if they have grown and take at least `bytes_min`. Returns
+    /// whether that is new.
+    pub(super) fn try_count_all_documents(&mut self, bytes_min: u64) -> bool {
+        let is_cause = self.documents.is_some_and(|own| own.bytes >= bytes_min)
+            && self.kept_bytes() > IGNORED_GROWTH_BYTES;
+        is_cause && !std::mem::replace(&mut self.counts_all_documents, true)
+    }
+
+    /// Adds the collection's documents and its writer to the measurement of its waiting messages.
+    pub(super) fn add_to(
+        &mut self,
+        measurement: &mut Measurement,
+        database_bytes: u64,
+        is_writing: bool,
+    ) {
+        self.database_bytes_min = self.database_bytes_min.min(database_bytes);
+        measurement.disk_bytes += match self.documents {
+            Some(documents) if self.counts_all_documents => documents.bytes,
+            // With its indexes, a document takes up to about twice the size of its message.
+            _ => (database_bytes - self.database_bytes_min).min(2 * self.kept_bytes()),
+        };
+        measurement.room_percent = None;
+        // The writer uses memory for as long as new messages keep it behind.
+        if is_writing {
+            let waiting_bytes = measurement.message_bytes.min(self.received_bytes);
+            measurement.memory_bytes += waiting_bytes.min(WRITER_BYTES_MAX);
+        }
+    }
+
+    /// Returns the size of the received messages that retention has not made room for.
+    fn kept_bytes(&self) -> u64 {
+        let growth = self
+            .documents
+            .map_or(u64::MAX, |own| own.bytes - own.bytes_min);
+        self.received_bytes.min(growth)
+    }
+}
