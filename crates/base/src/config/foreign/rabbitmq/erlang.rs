@@ -210,7 +210,7 @@ impl ApplicationOption<'_> {
         let mut items = self.value.as_list().into_iter().flatten();
         (matches!(self.prefix.as_str(), "" | "management.")
             && PROTECTIONS.contains(&self.source.key.as_str()))
-            || items.any(|item| matches!(item.as_property(), Some(("ip", _))))
+            || items.any(|item| matches!(item.as_property(), Some(("ip" | "ifaddr", _))))
     }
 
     fn is_restriction(&self) -> bool {
@@ -258,7 +258,10 @@ impl ApplicationOption<'_> {
 
 fn mentions_protection(text: &Text<'_>) -> bool {
     let code: String = code_lines(text).map(|(_, line)| line).collect();
-    let mut names = PROTECTIONS.iter().chain(&["ip"]).chain(&CONFINEMENTS);
+    let mut names = PROTECTIONS
+        .iter()
+        .chain(&["ip", "ifaddr"])
+        .chain(&CONFINEMENTS);
     names.any(|name| code.contains(&format!("{{{name},")))
 }
 

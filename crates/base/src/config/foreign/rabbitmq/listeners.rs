@@ -41,6 +41,7 @@ const DIRECT_KEYS: [(&str, &str, Conversion); 4] = [
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     rename_legacy_keys(entries)?;
+    apply_socket_addresses(entries)?;
     for (key, setting, conversion) in DIRECT_KEYS {
         if let Some(entry) = entries.take(key) {
             set_direct(setting, conversion, &entry, out)?;
@@ -226,6 +227,47 @@ fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
             None => format!("management.tcp.{name}"),
         };
         entries.insert(Entry { key, ..entry });
+    }
+    Ok(())
+}
+
+/// Applies the socket option `ip`, which replaces the address of each listener that has the option.
+fn apply_socket_addresses(entries: &mut Entries) -> Result<(), ConfigError> {
+    let tls_ip = entries.take("ssl_options.ip");
+    for (plugin, default_port) in [
+        ("", 5672),
+        ("mqtt.", 1883),
+        ("stomp.", 61613),
+        ("stream.", 5552),
+    ] {
+        let ip = entries.take(&format!("{plugin}tcp_listen_options.ip"));
+        if let Some(ip) = tls_ip.as_ref().or(ip.as_ref()) {
+            replace_hosts(&format!("{plugin}listeners.ssl"), ip, entries)?;
+        }
+        let Some(ip) = ip else {
+            continue;
+        };
+        let prefix = format!("{plugin}listeners.tcp");
+        if entries.get(&prefix).is_none() && !entries.has_prefix(&prefix) {
+            entries.insert(Entry {
+                key: format!("{prefix}.default"),
+                value: default_port.to_string(),
+                ..ip.clone()
+            });
+        }
+        replace_hosts(&prefix, &ip, entries)?;
+    }
+    Ok(())
+}
+
+fn replace_hosts(prefix: &str, ip: &Entry, entries: &mut Entries) -> Result<(), ConfigError> {
+    if ip.value.parse::<IpAddr>().is_err() {
+        return Err(ip.invalid_value_error("an IP address, such as {127,0,0,1}"));
+    }
+    for (_, mut entry) in entries.take_with_prefix(prefix) {
+        let port = entry.value.rsplit(':').next().unwrap_or_default();
+        entry.value = format!("{}:{port}", ip.value);
+        entries.insert(entry);
     }
     Ok(())
 }

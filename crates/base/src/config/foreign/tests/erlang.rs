@@ -72,6 +72,33 @@ fn terms_apply_as_their_keys() {
 }
 
 #[test]
+fn the_socket_option_ip_replaces_the_addresses_of_its_listeners() {
+    let tls = "ssl_options.certfile = /c\nssl_options.keyfile = /k";
+    assert_equivalent(
+        r#"[{rabbit, [{tcp_listeners, [5673, {"0.0.0.0", 5674}]}, {ssl_listeners, [5671]},
+                      {tcp_listen_options, [binary, {backlog, 128}, {ip, {10,0,0,1}}]},
+                      {ssl_options, [{certfile, "/c"}, {keyfile, "/k"}]}]},
+            {rabbitmq_mqtt, [{tcp_listen_options, [{ifaddr, {0,0,0,0,0,0,0,1}}]}]},
+            {rabbitmq_stream, [{tcp_listeners, []}, {tcp_listen_options, [{ip, {10,0,0,1}}]}]}]."#,
+        &format!(
+            "listeners.tcp.1 = 10.0.0.1:5673\nlisteners.tcp.2 = 10.0.0.1:5674\n\
+             listeners.ssl.1 = 10.0.0.1:5671\nmqtt.listeners.tcp.1 = ::1:1883\n\
+             stream.listeners.tcp = none\n{tls}"
+        ),
+    );
+    assert_equivalent(
+        r#"[{rabbit, [{ssl_listeners, [5671]},
+                      {ssl_options, [{certfile, "/c"}, {keyfile, "/k"}, {ip, {10,0,0,2}}]}]}]."#,
+        &format!("listeners.ssl.1 = 10.0.0.2:5671\n{tls}"),
+    );
+    for unusable in ["{1,2,3}", "loopback"] {
+        let terms = format!("[{{rabbit, [{{tcp_listen_options, [{{ip, {unusable}}}]}}]}}].");
+        let files = [("rabbitmq.conf", ""), ("advanced.config", terms.as_str())];
+        assert!(load(&files, "").is_err(), "{terms}");
+    }
+}
+
+#[test]
 fn an_option_replaces_all_its_keys() {
     let files = [
         ("rabbitmq.conf", "listeners.tcp.default = 1\nheartbeat = 5"),

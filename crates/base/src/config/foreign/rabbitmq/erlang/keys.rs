@@ -126,6 +126,7 @@ fn convert_plain(key: &str, term: &Term) -> Option<Pairs> {
     each_item(key, term, |numbered_key, item| match item.as_property() {
         // RabbitMQ accepts the options of an HTTPS listener with or without this level.
         Some(("ssl_opts", value)) if key.ends_with("ssl") => convert(key, value),
+        Some(("ifaddr", value)) => convert(&format!("{key}.ip"), value),
         // This key is reported as having no effect, whatever its value is.
         Some((name, _)) if SOCKET_OPTIONS.contains(&name) => {
             Some(single(&format!("tcp_listen_options.{name}"), "set"))
