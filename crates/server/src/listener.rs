@@ -137,7 +137,7 @@ impl Acceptor {
         slot: &Arc<http::Slot>,
     ) {
         // MQTT over WebSocket is the only messaging protocol that shares a port with HTTP.
-        let has_mqtt = self.messaging.is_some() && self.may_upgrade_to_mqtt(peer);
+        let has_mqtt = self.messaging.is_some() && may_use_mqtt_on_http(&self.node, peer);
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
         let upgrade_request = http
             .serve(
@@ -148,24 +148,15 @@ impl Acceptor {
                 has_mqtt,
             )
             .await;
-        if let Some(mut upgrade) = upgrade_request {
+        // A reload may have closed the MQTT listeners since this connection was accepted.
+        if let Some(mut upgrade) = upgrade_request
+            && may_use_mqtt_on_http(&self.node, peer)
+        {
             // The client has asked for a WebSocket. MQTT gets the upgrade request as its first
             // input.
             limit_unsent(&stream, SYSTEM_UNSENT_LIMIT);
             self.start_messaging(stream, peer, &mut upgrade);
         }
-    }
-
-    /// Whether the HTTP port may serve MQTT to a client, who might have no other way to reach it.
-    fn may_upgrade_to_mqtt(&self, peer: SocketAddr) -> bool {
-        let is_public_mqtt = |endpoint: &Endpoint| {
-            matches!(endpoint.protocol, Protocol::Mqtt | Protocol::MqttWs)
-                && !endpoint.is_tls
-                && endpoint.address.ip().is_unspecified()
-        };
-        self.node.settings.http_mqtt_always
-            || is_loopback(peer.ip())
-            || self.node.endpoints.lock().iter().any(is_public_mqtt)
     }
 
     fn start_messaging(&self, stream: Stream, peer: SocketAddr, input_already_read: &mut [u8]) {
@@ -181,6 +172,18 @@ impl Acceptor {
             service.accept(incoming, input_already_read);
         }
     }
+}
+
+/// Whether the HTTP port may serve MQTT to a client, who might have no other way to reach it.
+pub(crate) fn may_use_mqtt_on_http(node: &Node, peer: SocketAddr) -> bool {
+    let is_public_mqtt = |endpoint: &Endpoint| {
+        matches!(endpoint.protocol, Protocol::Mqtt | Protocol::MqttWs)
+            && !endpoint.is_tls
+            && endpoint.address.ip().is_unspecified()
+    };
+    node.settings.http_mqtt_always
+        || is_loopback(peer.ip())
+        || node.endpoints.lock().iter().any(is_public_mqtt)
 }
 
 /// Limits the unsent bytes in the socket's buffer.

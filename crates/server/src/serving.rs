@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use crate::bind::{BoundListener, addresses, bind};
-use crate::listener::Acceptor;
+use crate::listener::{Acceptor, may_use_mqtt_on_http};
 
 pub(crate) struct Serving {
     admin: http::Admin,
@@ -108,6 +108,15 @@ impl Serving {
                 served.open(&self.admin, &self.api, sockets);
             }
         }
+        // Clients that use MQTT on the HTTP port can depend on an MQTT listener that is now closed.
+        let node = &self.admin.node;
+        for served in &self.listeners {
+            if served.listener.protocol == Protocol::Http {
+                for &address in &served.addresses {
+                    close_connections(node, address, |peer| !may_use_mqtt_on_http(node, peer));
+                }
+            }
+        }
     }
 
     /// Returns the tasks that accept connections. They end when the node stops.
@@ -167,7 +176,7 @@ impl Served {
             node.endpoints
                 .lock()
                 .retain(|endpoint| endpoint.address != address);
-            close_connections(node, address);
+            close_connections(node, address, |_| true);
             self.log("stopped listening", address);
         }
     }
@@ -186,15 +195,18 @@ impl Served {
     }
 }
 
-fn close_connections(node: &Node, listening: SocketAddr) {
+/// Closes the messaging connections of a listening address whose peers are selected.
+fn close_connections(node: &Node, listening: SocketAddr, is_selected: impl Fn(SocketAddr) -> bool) {
     let was_accepted_there = |local: SocketAddr| {
         local.port() == listening.port()
             && (listening.ip().is_unspecified() || local.ip() == listening.ip())
     };
-    for connection in node.connections.lock().values() {
+    let connections: Vec<_> = node.connections.lock().values().cloned().collect();
+    for connection in connections {
         // A client that another node forwards belongs to a listener of that node.
         if connection.tunnel_origin.is_none()
             && connection.local_address().is_ok_and(was_accepted_there)
+            && is_selected(connection.peer)
         {
             connection.close("the listener was turned off");
         }

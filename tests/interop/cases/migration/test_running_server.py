@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from mqtt_node import node  # noqa: F401
+from mqtt_node import node, user_entry  # noqa: F401
 from support.neighbours import HOST
 from support.real_mosquitto import connect, is_admitted, password_file, reserved_ports, resume
 
@@ -352,15 +352,50 @@ def from_afar(address):
     return sock
 
 
+def upgrade_to_mqtt(sock):
+    """Returns the status of the response."""
+    sock.sendall(b"GET /ws HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+                 b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
+                 b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        byte = sock.recv(1)
+        assert byte, head
+        head += byte
+    return head.split()[1]
+
+
 @pytest.mark.parametrize("settings, status", [({}, b"404"), ({"http_mqtt_always": "true"}, b"101")])
 def test_the_http_port_does_not_publish_an_mqtt_that_rabbitmq_conf_keeps_local(node, settings, status):
     file = "loopback_users = none\nmqtt.allow_anonymous = true\n"
     server = node(file, proxy_listeners="http", proxy_trusted=HOST, **settings)
     with from_afar(server.place("http")) as sock:
-        sock.sendall(b"GET /ws HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-                     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
-                     b"Sec-WebSocket-Protocol: mqtt\r\n\r\n")
-        assert sock.makefile("rb").readline().split()[1] == status
+        assert upgrade_to_mqtt(sock) == status
+
+
+def test_remote_mqtt_clients_of_the_http_port_are_closed_with_the_last_public_listener(node):
+    def send(sock, packet):
+        sock.sendall(bytes([0x82, 0x80 | len(packet), 0, 0, 0, 0]) + packet)
+
+    def connect_through(sock, client_id):
+        sock.settimeout(60)
+        assert upgrade_to_mqtt(sock) == b"101"
+        send(sock, b"\x10\x18\0\4MQTT\4\xc2\0\0\0\1" + client_id + b"\0\3ada\0\4pass")
+        assert sock.recv(6, socket.MSG_WAITALL) == b"\x82\4\x20\2\0\0"
+
+    users = user_entry("ada", password="pass")
+    server = node(f'mqtt_ws = "0.0.0.0:0"\n{users}', http_mqtt_always="false", proxy_listeners="http", proxy_trusted=HOST)
+    # Without its flag, the listener follows the file.
+    del server.ports["mqtt-ws"]
+    server.crash()
+    with from_afar(server.place("http")) as remote, socket.create_connection(server.place("http")) as local:
+        local.sendall(b"PROXY TCP4 127.0.0.1 127.0.0.1 1000 1883\r\n")
+        connect_through(remote, b"r")
+        connect_through(local, b"l")
+        server.reload(f'mqtt_ws = "off"\n{users}')
+        remote.makefile("rb").read()
+        send(local, b"\xc0\0")
+        assert local.recv(4, socket.MSG_WAITALL) == b"\x82\2\xd0\0"
 
 
 def test_remote_anonymous_clients_are_refused_once_the_default_password_has_changed(node):
