@@ -10,6 +10,8 @@
 //!
 //! The types named `…Entry` mirror the JSON, and are resolved into [`Client`] and [`Rule`].
 
+mod error;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -20,6 +22,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+pub use self::error::Error;
 use crate::password::MosquittoHash;
 use crate::text_file::Text;
 use crate::topic_pattern::Pattern;
@@ -136,7 +139,7 @@ struct Reference {
 impl DynamicSecurity {
     /// Reads the file, or returns `None` if the path is empty. An error names the file and the
     /// entry.
-    pub fn read(path: &Path) -> Result<Option<Self>, String> {
+    pub fn read(path: &Path) -> Result<Option<Self>, Error> {
         if path.as_os_str().is_empty() {
             return Ok(None);
         }
@@ -144,27 +147,25 @@ impl DynamicSecurity {
         let file = std::fs::File::open(path);
         let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
         let parsed = match read {
-            Ok(length) if length as u64 > FILE_BYTES_MAX => {
-                Err("the file is larger than 64 MiB: remove unused clients".to_owned())
-            }
+            Ok(length) if length as u64 > FILE_BYTES_MAX => Err(Error::TooLarge),
             Ok(_) => Self::parse(&bytes),
-            Err(error) => Err(format!("cannot read the dynamic security file: {error}")),
+            Err(error) => Err(Error::Unreadable(error)),
         };
         parsed
             .map(Some)
-            .map_err(|error| format!("{}: {error}", path.display()))
+            .map_err(|error| error.within(path.display().to_string()))
     }
 
     /// Parses the content of the file. An error names the entry.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
         let text = Text::decode(bytes)
             .into_valid_text()
-            .map_err(|error| format!("line {}: {error}", error.line))?;
-        let json = serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}"))?;
+            .map_err(Error::Encoding)?;
+        let json = serde_json::from_str(&text).map_err(Error::Json)?;
         let json = with_lowercase_keys(json);
         let sections = ["clients", "groups", "roles", "defaultaclaccess"];
         if sections.iter().all(|key| json.get(key).is_none()) {
-            return Err("expected an object with clients, groups and roles".to_owned());
+            return Err(Error::NoSections);
         }
 
         let mut security = Self {
@@ -199,22 +200,22 @@ impl DynamicSecurity {
     }
 
     /// Adds the roles, and returns their indexes by name.
-    fn add_roles(&mut self, json: &Value) -> Result<BTreeMap<String, usize>, String> {
+    fn add_roles(&mut self, json: &Value) -> Result<BTreeMap<String, usize>, Error> {
         let mut roles = BTreeMap::new();
         for role in parse_section::<RoleEntry>(json, "roles")? {
             let name = role.rolename.clone();
             let rules = role
                 .into_rules(&mut self.skipped)
-                .map_err(|error| format!("role {name:?}: {error}"))?;
+                .map_err(|error| error.within(format!("role {name:?}")))?;
             if roles.insert(name.clone(), self.roles.len()).is_some() {
-                return Err(defined_twice_error("role", &name));
+                return Err(Error::DefinedTwice("role", name));
             }
             self.roles.push(rules);
         }
         Ok(roles)
     }
 
-    fn add_clients(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
+    fn add_clients(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), Error> {
         for (number, entry) in (1_usize..).zip(section(json, "clients")?) {
             let name = entry.get("username").and_then(Value::as_str);
             let Some(name) = name.filter(|name| !name.is_empty()) else {
@@ -223,10 +224,10 @@ impl DynamicSecurity {
                 continue;
             };
             let client = if self.clients.contains_key(name.as_bytes()) {
-                Err("it is defined twice: remove one definition".to_owned())
+                Err(Error::RepeatedClient)
             } else {
                 ClientEntry::deserialize(entry)
-                    .map_err(|error| error.to_string())
+                    .map_err(Error::Fields)
                     .and_then(|client| client.resolve(roles, &mut self.skipped))
             };
             // The name stays defined, so that nobody else can log in with it.
@@ -247,14 +248,14 @@ impl DynamicSecurity {
         Ok(())
     }
 
-    fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
+    fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), Error> {
         let mut names = BTreeMap::new();
         let mut memberships = Vec::new();
         let groups = parse_section::<GroupEntry>(json, "groups")?;
         for (index, group) in groups.iter().enumerate() {
             let name = group.groupname.as_str();
             if names.insert(name, index).is_some() {
-                return Err(defined_twice_error("group", name));
+                return Err(Error::DefinedTwice("group", name.to_owned()));
             }
             let owner = format!("group {name:?}");
             let group_roles = resolve_roles(&owner, &group.roles, roles, &mut self.skipped);
@@ -300,19 +301,17 @@ impl ClientEntry {
         self,
         roles: &BTreeMap<String, usize>,
         skipped: &mut Vec<String>,
-    ) -> Result<Client, String> {
+    ) -> Result<Client, Error> {
         let owner = format!("client {:?}", self.username);
         // The hash may be stored in three fields. Join them in the format of a password file.
         let pbkdf2_hash = match (self.iterations, self.salt, self.password) {
             (Some(rounds), Some(salt), Some(hash)) => Some(format!("$7${rounds}${salt}${hash}")),
             _ => None,
         };
-        let password = self.encoded_password.or(pbkdf2_hash).map(|text| {
-            MosquittoHash::parse(&text).ok_or(
-                "the password is not a hash within the cost limits: set it again with \
-                 mosquitto_ctrl",
-            )
-        });
+        let password = self
+            .encoded_password
+            .or(pbkdf2_hash)
+            .map(|text| MosquittoHash::parse(&text).ok_or(Error::Password));
         Ok(Client {
             password: password.transpose()?,
             client_id: self.clientid,
@@ -327,7 +326,7 @@ impl ClientEntry {
 impl RoleEntry {
     /// The role's rules, in the order in which they are tried. Literals come before patterns. A rule
     /// that allows has no effect after one with the same type and topic.
-    fn into_rules(self, skipped: &mut Vec<String>) -> Result<Vec<Rule>, String> {
+    fn into_rules(self, skipped: &mut Vec<String>) -> Result<Vec<Rule>, Error> {
         let mut skip = |error| skipped.push(format!("role {:?}: {error}", self.rolename));
         let mut seen = BTreeSet::new();
         let mut acls = Vec::new();
@@ -340,9 +339,9 @@ impl RoleEntry {
                     }
                 }
                 Err(error) if entry.get("allow") == Some(&Value::Bool(true)) => {
-                    skip(error.to_string());
+                    skip(Error::Fields(error));
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(Error::Fields(error)),
             }
         }
         acls.sort_by_key(|acl| (!acl.acltype.ends_with("literal"), Reverse(acl.priority)));
@@ -368,25 +367,20 @@ impl RoleEntry {
 }
 
 impl AclEntry {
-    fn into_rule(self) -> Result<Rule, String> {
+    fn into_rule(self) -> Result<Rule, Error> {
         let operation = match self.acltype.as_str() {
             "publishclientsend" => Operation::Send,
             "publishclientreceive" => Operation::Receive,
             "subscribeliteral" | "subscribepattern" => Operation::Subscribe,
             "unsubscribeliteral" | "unsubscribepattern" => Operation::Unsubscribe,
-            other => {
-                return Err(format!(
-                    "{other:?} is not an acltype: use publishClientSend, publishClientReceive, \
-                     subscribeLiteral, subscribePattern, unsubscribeLiteral or unsubscribePattern"
-                ));
-            }
+            other => return Err(Error::RuleType(other.to_owned())),
         };
         let topic = if self.acltype.ends_with("literal") {
             Topic::Literal(self.topic)
         } else if let Some(rest) = self.topic.strip_prefix(SHARED_SUBSCRIPTION_PREFIX) {
-            Topic::SharedPattern(Pattern::from_acl(rest)?)
+            Topic::SharedPattern(Pattern::from_acl(rest).map_err(Error::Topic)?)
         } else {
-            Topic::Pattern(Pattern::from_acl(&self.topic)?)
+            Topic::Pattern(Pattern::from_acl(&self.topic).map_err(Error::Topic)?)
         };
         Ok(Rule {
             operation,
@@ -426,7 +420,7 @@ fn resolve_roles(
     indexes
 }
 
-fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
+fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, Error> {
     let mut allowed = Vec::new();
     for (key, operation) in [
         ("publishClientSend", Operation::Send),
@@ -438,28 +432,29 @@ fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
         match defaults.and_then(|defaults| defaults.get(key.to_ascii_lowercase())) {
             Some(Value::Bool(true)) => allowed.push(operation),
             Some(Value::Bool(false)) | None => {}
-            Some(_) => return Err(format!("defaultACLAccess.{key}: write true or false")),
+            Some(_) => return Err(Error::DefaultAccess(key)),
         }
     }
     Ok(allowed)
 }
 
-fn section<'a>(json: &'a Value, name: &str) -> Result<&'a [Value], String> {
+fn section<'a>(json: &'a Value, name: &'static str) -> Result<&'a [Value], Error> {
     match json.get(name) {
         None => Ok(&[]),
         Some(Value::Array(entries)) => Ok(entries),
-        Some(_) => Err(format!("{name}: write a list")),
+        Some(_) => Err(Error::NotAList(name)),
     }
 }
 
-fn parse_section<T: DeserializeOwned>(json: &Value, name: &str) -> Result<Vec<T>, String> {
+fn parse_section<T: DeserializeOwned>(json: &Value, name: &'static str) -> Result<Vec<T>, Error> {
     let mut seen = HashSet::new();
     (1_usize..)
         .zip(section(json, name)?)
         // An exact repetition says nothing new.
         .filter(|(_, entry)| seen.insert(*entry))
         .map(|(number, entry)| {
-            T::deserialize(entry).map_err(|error| format!("entry {number} of {name}: {error}"))
+            T::deserialize(entry)
+                .map_err(|error| Error::Fields(error).within(format!("entry {number} of {name}")))
         })
         .collect()
 }
@@ -476,8 +471,4 @@ fn with_lowercase_keys(value: Value) -> Value {
             .collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
     }
-}
-
-fn defined_twice_error(kind: &str, name: &str) -> String {
-    format!("the {kind} {name:?} is defined twice: remove one definition")
 }

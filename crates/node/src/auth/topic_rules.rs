@@ -88,7 +88,8 @@ impl RuleSet {
         let has_acl = !listener.mqtt_acl_file.as_os_str().is_empty();
         let mut rules = Self {
             has_acl_or_topics: has_acl || !settings.mqtt_topics.is_empty(),
-            dynamic_security: DynamicSecurity::read(&listener.mqtt_dynamic_security_file)?,
+            dynamic_security: DynamicSecurity::read(&listener.mqtt_dynamic_security_file)
+                .map_err(|error| error.to_string())?,
             ..Self::default()
         };
 

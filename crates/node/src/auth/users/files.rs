@@ -82,7 +82,9 @@ pub(super) fn read(
         },
     )?;
     let path = &listener.mqtt_dynamic_security_file;
-    let security = DynamicSecurity::read(path)?.unwrap_or_default();
+    let security = DynamicSecurity::read(path)
+        .map_err(|error| error.to_string())?
+        .unwrap_or_default();
     for what in security.skipped {
         log::warn(
             "an entry of the dynamic security file is not applied",
