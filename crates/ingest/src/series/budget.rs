@@ -76,7 +76,7 @@ impl DiskBudget {
     }
 
     /// Returns the space that late readings may take. Beyond the point at which publishers are throttled,
-    /// a device gets half of the collection's share.
+    /// a device gets half of the collection's share, but not so much that the series would pause.
     pub(super) fn rollup_space(target: &Target<'_>) -> RollupSpace {
         let usable_bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
         let node = &target.ingest.node;
@@ -89,9 +89,12 @@ impl DiskBudget {
             Some(_) => 0,
             None => usable_bytes.saturating_sub(missing_margin_bytes),
         };
+        let fitting_bytes = usable_bytes.max(GROWTH_BYTES_MAX.cast_unsigned());
         RollupSpace {
             bytes,
-            share_bytes: (margin_bytes / 18).max(DEVICE_SHARE_BYTES_MIN),
+            share_bytes: (margin_bytes / 18)
+                .max(DEVICE_SHARE_BYTES_MIN)
+                .min(fitting_bytes / 2),
         }
     }
 

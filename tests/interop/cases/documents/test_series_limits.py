@@ -289,6 +289,20 @@ def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space
     assert 0 < counted(own, field="f1") < 600
 
 
+def test_one_backlog_does_not_pause_the_series_if_there_is_no_spare_space(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own)
+        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (38 << 20)})
+        fields = {f"f{n}": n + 0.5 for n in range(200)}
+        send(own, one_each(*({"ts": START - n * HOUR // 4} | fields for n in reversed(range(400))), topic="site/a/gateway"))
+        send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
+        until(lambda: counted(own, field="temp") == 1, limit=60)
+        assert 0 < counted(own, field="f1") < 400 == listed(own)["count"] - 1
+        until(lambda: "'site/a/gateway'" in findings(own).get("series_limit", ""), limit=60)
+
+
 def test_a_restore_leaves_out_the_readings_that_the_server_has_marked(short_of_space, tmp_path, until):
     own = short_of_space
     set_rule(own)
