@@ -100,6 +100,16 @@ impl Settings {
         Self::deserialize(MapDeserializer::new(table.into_iter()))
     }
 
+    /// Reduces the segments of the journal on a small volume. The journal allocates a few in advance,
+    /// and frees only whole ones.
+    fn fit_segments_to_volume(&mut self, volume_bytes: u64) {
+        const SEGMENTS_MIN: u64 = 16;
+        const SEGMENT_BYTES_MIN: u64 = 4 << 20;
+
+        let fitting_bytes = 1 << (volume_bytes / SEGMENTS_MIN).max(SEGMENT_BYTES_MIN).ilog2();
+        self.segment_bytes = Size(self.segment_bytes.0.min(fitting_bytes));
+    }
+
     /// The size of the chunks in which a large body is journaled, so that several chunks fit in one
     /// segment file of the journal.
     pub fn chunk_bytes(&self) -> usize {

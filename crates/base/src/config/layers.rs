@@ -17,6 +17,7 @@ use super::foreign::{Format, Notice, Translation, mosquitto, rabbitmq, read};
 use super::rules::{Rule, rule_for_setting};
 use super::text::parse_boolean;
 use super::{Address, Settings, file};
+use crate::host::resources;
 use crate::text_file::Text;
 
 /// The sources of settings, lowest precedence first.
@@ -124,10 +125,15 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
     }
 
     let Layers {
-        settings,
+        mut settings,
         mut places,
         notices,
     } = layers;
+    if !places.contains_key("segment_bytes")
+        && let Some(volume_bytes) = resources::volume_bytes(&settings.data_dir)
+    {
+        settings.fit_segments_to_volume(volume_bytes);
+    }
     settings.check().map_err(|error| ConfigError {
         place: places
             .remove(error.setting)

@@ -538,7 +538,7 @@ declare_settings! {
 
     // The journal
 
-    /// Size of a journal segment file.
+    /// Size of a journal segment file. The default is smaller on a volume of less than 1 GiB.
     segment_bytes: Size = Size::mib(64), Rule::Bytes(64 * KIB, 2 * GIB);
     /// Size of pending journal writes at which publishers are paused.
     journal_pending_bytes_max: Size = Size::mib(32), Rule::Bytes(64 * KIB, 16 * GIB);

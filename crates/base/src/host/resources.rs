@@ -1,7 +1,17 @@
-//! Memory and CPU figures from the operating system. They are available on Linux only.
+//! Memory, CPU and disk figures from the operating system. Most are available on Linux only.
 
 use std::fs::read_to_string;
 use std::path::Path;
+
+/// The size of the file system that has `path`, or that would have it once it is created.
+pub fn volume_bytes(path: &Path) -> Option<u64> {
+    let path = std::path::absolute(path).ok()?;
+    let volume = path
+        .ancestors()
+        .find_map(|path| rustix::fs::statvfs(path).ok())?;
+    // Some network file systems report no size.
+    Some(volume.f_blocks.saturating_mul(volume.f_frsize)).filter(|bytes| *bytes > 0)
+}
 
 /// The resident memory of this process.
 pub fn resident_bytes() -> Option<u64> {

@@ -5,6 +5,7 @@ Each node has a file system of its own, so that no other process changes its fre
 
 import contextlib
 import json
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 import rawmqtt
 from clustering.test_cluster_disks import SmallDisks
 from conftest import ready_count, settled_publish
+from mqtt_node import Node
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
@@ -61,6 +63,19 @@ def test_a_high_limit_throttles_only_when_it_is_close(node):
     assert node.metrics()["menzil_watermark_near"] == 0
     leave_headroom(node, 73_000, 450)
     assert node.metrics()["menzil_watermark_near"] == 1
+
+
+def test_the_default_segments_leave_room_on_a_small_volume(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=256m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data")) as node:
+        node.start()
+        node.api().put("queues/%2F/ring", {"durable": True, "arguments": {"x-max-length": 10}})
+        conn = node.amqp()
+        conn.channel(1)
+        conn.call(1, "confirm.select")
+        for _ in range(200):
+            assert settled_publish(conn, 1, "", "ring", b"x" * (MIB // 2), PERSISTENT).name == "basic.ack"
+        assert shutil.disk_usage(small_disk).free > 128 * MIB
 
 
 def test_only_the_publisher_to_a_growing_queue_is_throttled(node):

@@ -168,9 +168,7 @@ pub fn disk_throttling_margin(node: &Node) -> u64 {
 /// Returns the size of the data directory's file system, or `u64::MAX` if it is unknown.
 #[doc(hidden)]
 pub fn volume_bytes(node: &Node) -> u64 {
-    rustix::fs::statvfs(&node.settings.data_dir).map_or(u64::MAX, |volume| {
-        volume.f_blocks.saturating_mul(volume.f_frsize)
-    })
+    resources::volume_bytes(&node.settings.data_dir).unwrap_or(u64::MAX)
 }
 
 /// The space that is left before a disk alarm.
