@@ -112,6 +112,18 @@ pub fn from_epoch(number: f64) -> Result<i64, TimeError> {
     Ok(milliseconds.floor() as i64)
 }
 
+/// Formats a time as ISO 8601 in UTC. One that cannot be represented becomes the nearest that can.
+pub fn format(time_ms: i64) -> String {
+    let nearest = if time_ms < 0 {
+        Timestamp::MIN
+    } else {
+        Timestamp::MAX
+    };
+    Timestamp::from_millisecond(time_ms)
+        .unwrap_or(nearest)
+        .to_string()
+}
+
 /// Parses a name such as `Europe/Istanbul`, or an offset such as `+03:00`, `+0300` or `+03`.
 pub fn parse_zone(name: &str) -> Result<TimeZone, TimeError> {
     let zone = match name {

@@ -130,6 +130,17 @@ def test_rollups_that_are_older_than_the_documents_are_kept(node):
     check(api, docs[:15] + docs[18:29], ROLLUPS)
 
 
+def test_the_bounds_of_a_dry_run_keep_their_meaning_in_1970(node):
+    own = node()
+    api = own.api()
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": %d, "temp": 1}' % START)])
+    asked = api.post(DELETE, {"from": "1969-12-31", "to": "1971-01-01T00:00:00.001Z", "dry_run": True})
+    assert (asked["from"], asked["to"]) == ("1969-12-31T00:00:00Z", "1971-01-01T00:00:00.001Z")
+    assert api.post(DELETE, {key: asked[key] for key in ("from", "to", "last_id")})["documents"] == 0
+    assert len(documents(api)) == 1
+
+
 def test_a_request_affects_no_more_than_was_asked(node):
     own = node()
     api = own.api()
@@ -137,6 +148,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
     send(own, [("site/a/x", b'{"ts": %d, "temp": 1}' % START)])
     for route, body in [(DELETE, {}), (DELETE, {"topic": None}), (DELETE, {"field": "temp"}), (DELETE, {"topic": ""}),
                         (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
+                        (DELETE, {"filter": {}}), (DELETE, {"from": "20270103"}), (DELETE, {"from": 2027}),
+                        (DELETE, {"to": "20270103120000"}), (DELETE, {"to": 365 * DAY}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
                         (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
                         (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:

@@ -166,7 +166,8 @@ impl Correction {
 
     fn wait_until_done(&self, server: &CollectionClient, id: &Value) -> Result<Value, Error> {
         print_warning(
-            "menzil: note: the correction is running, and continues without this command",
+            "menzil: note: the correction is running, and continues without this command; \
+             if it waits for disk space, `menzil doctor` says so",
         );
         let mut answered_at = Instant::now();
         loop {

@@ -12,7 +12,7 @@ use menzil_ingest::CorrectionStatus;
 use menzil_ingest::rules::Rules;
 use menzil_model::CollectionName;
 use menzil_node::metadata::ingest_rules;
-use menzil_parse::time::Options as TimeOptions;
+use menzil_parse::time::{self, Options as TimeOptions};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
@@ -25,6 +25,11 @@ use crate::http::request::change::not_found_with_reason;
 /// How long a request waits for its correction before it answers with 202.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A number is accepted as a time only from September 2001 until a year from now. Outside that range,
+/// it is more likely a date without hyphens, or has another unit than the one that is inferred.
+const NUMERIC_TIME_MS_MIN: i64 = 1_000_000_000_000;
+const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -72,10 +77,10 @@ struct CorrectionReport {
     kept_rollups: u64,
     /// The highest `_id` that a deletion affects.
     last_id: Option<u64>,
-    /// The start of the selection, in milliseconds since 1970.
-    from: Option<i64>,
-    /// The end of the selection, in milliseconds since 1970.
-    to: Option<i64>,
+    /// The start of the selection, as ISO 8601.
+    from: Option<String>,
+    /// The end of the selection, as ISO 8601.
+    to: Option<String>,
 }
 
 /// A collection that the caller may correct.
@@ -182,8 +187,8 @@ impl CorrectionReport {
         };
         if let Action::DeleteDocuments(selection) | Action::DeleteSeries(selection) = action {
             report.last_id = Some(selection.last_id);
-            report.from = selection.from;
-            report.to = selection.to;
+            report.from = selection.from.map(time::format);
+            report.to = selection.to.map(time::format);
         }
         report
     }
@@ -217,7 +222,8 @@ impl Target {
     /// Converts a request's body. The route table has refused the option that does not apply.
     fn selection(&self, body: &CorrectionSelection) -> Result<Selection, ApiError> {
         let has_names = body.topic.is_some() || body.field.is_some();
-        if !has_names && body.filter.is_none() && body.from.is_none() && body.to.is_none() {
+        let has_filter = body.filter.as_deref().is_some_and(has_conditions);
+        if !has_names && !has_filter && body.from.is_none() && body.to.is_none() {
             return Err(ApiError::bad_request(
                 "the request has no condition, such as topic, from or to; to delete everything, use the topic \"#\"",
             ));
@@ -230,8 +236,8 @@ impl Target {
         };
         let time = |key: &str, value: Option<&Value>| match value {
             None => Ok(None),
-            Some(Value::String(text)) => parse_time(key, text, &options).map(Some),
-            Some(other) => parse_time(key, &other.to_string(), &options).map(Some),
+            Some(Value::String(text)) => parse_bound(key, text, &options).map(Some),
+            Some(other) => parse_bound(key, &other.to_string(), &options).map(Some),
         };
         Ok(Selection {
             topic: body.topic.clone(),
@@ -317,4 +323,26 @@ impl Target {
         }
         None
     }
+}
+
+fn has_conditions(filter: &RawValue) -> bool {
+    !filter
+        .get()
+        .split_whitespace()
+        .flat_map(str::chars)
+        .eq(['{', '}'])
+}
+
+/// Parses `from` or `to`. A misread time would delete other readings than were meant.
+fn parse_bound(key: &str, text: &str, options: &TimeOptions) -> Result<i64, ApiError> {
+    let time_ms = parse_time(key, text, options)?;
+    let plausible = NUMERIC_TIME_MS_MIN..=options.now_ms + NUMERIC_LEAD_MS_MAX;
+    if text.parse::<f64>().is_ok() && time_ms != 0 && !plausible.contains(&time_ms) {
+        return Err(ApiError::bad_request(format_args!(
+            "{key}: the number {text} would mean {}; write the time as ISO 8601, such as \
+             2026-12-27 or 2026-12-27T06:00:00Z",
+            time::format(time_ms)
+        )));
+    }
+    Ok(time_ms)
 }
