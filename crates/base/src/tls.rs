@@ -32,6 +32,7 @@ pub(crate) use client::collector_config;
 pub use client::{ClientOptions, alert_config};
 pub use details::TlsDetails;
 pub use failure::describe_failure;
+pub(crate) use failure::describe_https_failure;
 pub use link::LinkTls;
 pub(crate) use material::ListenerConfigs;
 pub use menzil_tls::{CaTracker, allow_expired_ca, cas_in_use, is_expired_ca_allowed};

@@ -52,7 +52,11 @@ impl Connector {
             return Ok(TokioIo::new(Box::new(socket)));
         }
         let server_name = host(&url).to_owned().try_into()?;
-        let stream = self.tls.connect(server_name, socket).await?;
+        let stream = self
+            .tls
+            .connect(server_name, socket)
+            .await
+            .map_err(|error| crate::tls::describe_https_failure(&error))?;
         Ok(TokioIo::new(Box::new(stream)))
     }
 }

@@ -33,6 +33,18 @@ pub fn describe_failure(error: &io::Error) -> String {
     message.to_owned()
 }
 
+/// Describes a failed handshake with an HTTPS server, and suggests a fix.
+pub(crate) fn describe_https_failure(error: &io::Error) -> String {
+    let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "no trusted CA has issued the server's certificate, so configure its CA file"
+        }
+        Some(Error::InvalidMessage(_)) => "the port may not use TLS, so check the URL",
+        Some(_) | None => return error.to_string(),
+    };
+    format!("{error}; {advice}")
+}
+
 /// Describes a bridge's failed handshake with the other broker, and suggests a fix.
 pub(super) fn describe_bridge_failure(error: &io::Error) -> String {
     let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
