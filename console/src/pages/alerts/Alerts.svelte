@@ -65,7 +65,10 @@
         </div>
         {#if matching.length}<Findings noun="alert" findings={matching} shown={50} {details} {buttons} />{/if}
       {:else if !errors.length && !report.error && !report.missing}
-        <p class="notice ok"><b class="ok">✓</b>&ensp;No alerts are firing.</p>
+        <p class="notice ok">
+          <b class="ok">✓</b>&ensp;No alerts are firing.
+          {#if !session.has('administrator')}This page shows only the alerts that you have permission to see.{/if}
+        </p>
       {/if}
       <h2>Silences</h2>
       <Table

@@ -92,7 +92,7 @@
       { title: 'Peak', as: measured, value: (e) => e.peak?.toString() },
       { title: 'Note', value: noteOf, hidden: !all.some(noteOf) },
     ]}
-    empty="No alert was raised for this time range."
+    empty="No alert on this field was raised for this time range. Other fields may have alerts."
   />
 </section>
 
