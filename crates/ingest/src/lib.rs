@@ -80,6 +80,8 @@ pub struct Ingest {
     large_reads: Arc<large_reads::LargeReads>,
     /// The size of the batches that are being stored.
     claimed_disk_bytes: AtomicU64,
+    /// The size of the SQLite files at the monitor's last run.
+    file_sizes: Mutex<writer::SizeTotal>,
     /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
@@ -128,6 +130,7 @@ impl Ingest {
             feeders: Mutex::default(),
             large_reads: Arc::default(),
             claimed_disk_bytes: AtomicU64::new(0),
+            file_sizes: Mutex::default(),
             progress: Notify::new(),
             is_journal_open: RwLock::new(true),
             downtime: Mutex::default(),

@@ -88,7 +88,10 @@ impl Monitor {
         let is_disk_low = ingest.node.alarms.has_disk_alarm();
         self.failures
             .retain(|_, failed_at| failed_at.elapsed() < RETRY_AFTER);
-        for (vhost, file) in ingest.files() {
+        let files = ingest.files();
+        let sizes = files.iter().map(|(_, file)| file.bytes()).collect();
+        *ingest.file_sizes.lock() = sizes;
+        for (vhost, file) in files {
             if ingest.node.alarms.is_memory_near_limit() {
                 file.release_memory();
             }

@@ -24,6 +24,7 @@ use menzil_node::metadata::catalog::Catalog;
 use menzil_node::metadata::ingest_rules;
 use parking_lot::Mutex;
 
+pub(crate) use self::space::SizeTotal;
 use self::space::SpaceShare;
 use crate::Ingest;
 use crate::alerts::AlertStatuses;

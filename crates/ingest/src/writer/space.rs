@@ -18,6 +18,9 @@ use crate::batch::Batch;
 /// The growth that needs no headroom, so that a collection that keeps up does not wait.
 const GROWTH_BYTES_MAX: i64 = 512 << 10;
 
+/// Smaller collections and files would lower the average by which the larger ones are chosen.
+const COUNTED_BYTES_MIN: u64 = 256 << 10;
+
 const WAITING_MESSAGE: &str = "its backlog does not fit on the disk: add disk space, reduce the \
                                other backlogs, or lower the rule's retention";
 
@@ -169,9 +172,44 @@ pub(super) fn report_size(target: &Target<'_>) {
             .iter()
             .find(|own| own.name == target.backlog.collection)
     {
+        let in_file: SizeTotal = collections.iter().map(|stored| stored.bytes).collect();
+        let mut joint_bytes = own.bytes;
+        if let Some(file_bytes) = in_file.sum_if_larger(own.bytes) {
+            let files = *target.ingest.file_sizes.lock();
+            joint_bytes = files.sum_if_larger(file_bytes).unwrap_or(0).max(file_bytes);
+        }
         target
             .shard
-            .set_document_bytes(target.backlog.id, own.count, own.bytes);
+            .set_document_bytes(target.backlog.id, own.count, own.bytes, joint_bytes);
+    }
+}
+
+/// The sum of the sizes of collections or files, without those that are nearly empty.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SizeTotal {
+    bytes: u64,
+    count: u64,
+}
+
+impl SizeTotal {
+    /// Returns the sum if `bytes` is at least a third of the average.
+    fn sum_if_larger(self, bytes: u64) -> Option<u64> {
+        let average_bytes = self.bytes.checked_div(self.count)?;
+        (bytes >= average_bytes / 3).then_some(self.bytes)
+    }
+}
+
+impl FromIterator<u64> for SizeTotal {
+    fn from_iter<T: IntoIterator<Item = u64>>(sizes: T) -> Self {
+        let mut total = Self::default();
+        for bytes in sizes
+            .into_iter()
+            .filter(|bytes| *bytes >= COUNTED_BYTES_MIN)
+        {
+            total.bytes += bytes;
+            total.count += 1;
+        }
+        total
     }
 }
 

@@ -287,6 +287,30 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
         publisher.expect(0, "connection.unblocked")
 
 
+def test_collections_that_are_large_only_together_get_no_new_share_at_a_restart(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB"])) as node:
+        node.start()
+
+        def wait_until_stored(_):
+            until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
+
+        conn = node.amqp(confirms=True)
+        for name in "abcdefghij":
+            put_rule(node, name, topic=name)
+            for _ in range(24):
+                settled_publish(conn, 1, "amq.topic", name, body, PERSISTENT)
+        wait_until_stored(None)
+        node.stop()
+        # This leaves 20 MiB above the next limit, which is in the stage in which backlogs are blocked.
+        (small_disk / "other").write_bytes(bytes(shutil.disk_usage(small_disk).free - 55 * MIB))
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=35 MiB"])) as node:
+        node.start()
+        reason, count = flood(node.amqp(confirms=True), "amq.topic", "a", body, wait_until_stored)
+        assert "collection 'a'" in reason and count <= 4
+
+
 def test_a_collection_at_its_retention_is_not_blamed_for_another(node):
     put_rule(node, "ring", topic="ring", max_documents=2)
     put_rule(node, "readings", topic="t")

@@ -5,6 +5,8 @@ use super::growth::IGNORED_GROWTH_BYTES;
 
 /// The approximate memory of a busy collection's batches and database cache.
 const WRITER_BYTES_MAX: u64 = 16 << 20;
+/// A small collection that was found at a start may grow by this fraction, because there can be many.
+const IGNORED_GROWTH_DIVISOR: u64 = 64;
 
 /// A collection's part in the database file that it shares with the others of its virtual host.
 #[derive(Debug)]
@@ -37,12 +39,12 @@ impl CollectionShare {
         self.documents = Some(DocumentSize { bytes, bytes_min });
     }
 
-    /// Begins to count all documents if they have grown and take at least `bytes_min`. Returns
-    /// whether that is new.
-    pub(super) fn try_count_all_documents(&mut self, bytes_min: u64) -> bool {
-        let is_cause = self.documents.is_some_and(|own| own.bytes >= bytes_min)
-            && self.kept_bytes() > IGNORED_GROWTH_BYTES;
-        is_cause && !std::mem::replace(&mut self.counts_all_documents, true)
+    /// Begins to count all documents if they have grown noticeably. Returns whether that is new.
+    pub(super) fn try_count_all_documents(&mut self) -> bool {
+        let has_grown = self.documents.is_some_and(|own| {
+            self.kept_bytes() > IGNORED_GROWTH_BYTES.min(own.bytes / IGNORED_GROWTH_DIVISOR)
+        });
+        has_grown && !std::mem::replace(&mut self.counts_all_documents, true)
     }
 
     /// Adds the collection's documents and its writer to the measurement of its waiting messages.

@@ -97,9 +97,16 @@ impl Shard {
         self.monitoring.blocks.database_bytes = bytes;
     }
 
-    /// Sets the number and the size of a collection's documents.
+    /// Sets the number and the size of a collection's documents. `joint_bytes` is the size of all
+    /// collections on the node if this is one of the larger, and otherwise its own.
     #[doc(hidden)]
-    pub fn set_document_bytes(&mut self, backlog: QueueId, count: u64, bytes: u64) {
+    pub fn set_document_bytes(
+        &mut self,
+        backlog: QueueId,
+        count: u64,
+        bytes: u64,
+        joint_bytes: u64,
+    ) {
         let blocks = &mut self.monitoring.blocks;
         let id = BacklogId::Queue(backlog);
         let Some(tracked) = blocks.tracked.get_mut(&id) else {
@@ -112,7 +119,8 @@ impl Shard {
         if let Some(bytes_min) = blocks.large_collection_bytes
             && let Stage::Blocking { headroom_bytes } = blocks.pressure.disk
             && tracked.block.is_none()
-            && share.try_count_all_documents(bytes_min.max(headroom_bytes))
+            && joint_bytes >= bytes_min.max(headroom_bytes)
+            && share.try_count_all_documents()
         {
             let queues = &self.queues.by_id;
             tracked.update(Measurement::of(queues, backlog), blocks.database_bytes);

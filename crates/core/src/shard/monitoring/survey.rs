@@ -110,8 +110,8 @@ impl Shard {
         self.monitoring.update_flags();
     }
 
-    /// Has a collection blocked as soon as it grows, if its documents take more than `bytes_min` and
-    /// more than the remaining disk space. Their size is known only once its writer has stored some.
+    /// Has the larger collections blocked as soon as they grow, if all together take more than `bytes_min`
+    /// and more than the remaining disk space. Their sizes are known only once their writers report them.
     #[doc(hidden)]
     pub fn watch_large_collections(&mut self, bytes_min: u64) {
         self.monitoring.blocks.large_collection_bytes = Some(bytes_min);

@@ -65,8 +65,8 @@ impl ShardDriver {
     }
 
     /// See [`Shard::set_document_bytes`].
-    pub fn set_document_bytes(&self, backlog: QueueId, count: u64, bytes: u64) {
-        self.change_blocks(|shard| shard.set_document_bytes(backlog, count, bytes));
+    pub fn set_document_bytes(&self, backlog: QueueId, count: u64, bytes: u64, joint_bytes: u64) {
+        self.change_blocks(|shard| shard.set_document_bytes(backlog, count, bytes, joint_bytes));
     }
 
     /// Whether the virtual host has a quota, or is near a limit of memory or disk space.

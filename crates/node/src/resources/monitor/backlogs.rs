@@ -65,7 +65,7 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     if shards.is_empty() {
         return;
     }
-    // A collection that is much smaller than the stored messages has not used up the space.
+    // Collections that are much smaller than the stored messages have not used up the space.
     let collection_bytes_min = stored_bytes(node) / 2;
     for shard in &shards {
         shard.block_large_retained();
