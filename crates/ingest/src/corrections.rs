@@ -242,6 +242,18 @@ impl Ingest {
         Ok(Some(CorrectionStatus { run, is_done }))
     }
 
+    /// Returns the ID of a collection's last correction, whether or not it can continue.
+    pub fn last_correction_id(
+        &self,
+        shard: &ShardDriver,
+        name: &CollectionName,
+    ) -> Result<Option<CorrectionId>, Error> {
+        let (feeder, backlog) = self.feeder_and_backlog(shard, name)?;
+        let writers = feeder.writers.lock();
+        let writer = writers.get(&backlog.id).ok_or_else(not_open)?;
+        Ok(writer.corrector.last.as_ref().map(|run| run.correction.id))
+    }
+
     fn feeder_and_backlog(
         &self,
         shard: &ShardDriver,

@@ -141,6 +141,36 @@ def test_the_bounds_of_a_dry_run_keep_their_meaning_in_1970(node):
     assert len(documents(api)) == 1
 
 
+def test_a_time_without_a_zone_is_refused_if_the_devices_have_one(node):
+    own = node()
+    set_rule(own, timezone="Europe/Istanbul")
+    send(own, [("site/a/x", b'{"ts": "2026-01-03T%d:30:00", "temp": 1}' % hour) for hour in (12, 15)])
+    command = ["documents", "delete-readings", "readings", "--data-dir", own.data, "--yes", "--to"]
+    assert "2026-01-03T13:00[Europe/Istanbul]" in menzil(*command, "2026-01-03T13:00", code=1)
+    assert "1 document of collection 'readings' with times before 2026-01-03T10:00:00Z" in menzil(
+        *command, "2026-01-03T13:00[Europe/Istanbul]")
+    assert [one["ts"] for one in documents(own.api())] == ["2026-01-03T15:30:00"]
+
+
+def test_a_dry_run_is_outdated_by_a_rebuild(node):
+    own = node()
+    api = own.api()
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": %d, "at": %d, "temp": 1}' % times) for times in [(START + DAY, START), (START, START + DAY)]])
+
+    def count():
+        asked = api.post(DELETE, {"to": START + HOUR, "dry_run": True})
+        assert asked["documents"] == 1
+        return {key: asked[key] for key in ("to", "last_id", "basis")}
+
+    outdated = count()
+    set_rule(own, time_field="at")
+    correct(api, REBUILD)
+    assert api.request("POST", DELETE, outdated).status == 409 and len(documents(api)) == 2
+    correct(api, DELETE, count())
+    assert [one["ts"] for one in documents(api)] == [START]
+
+
 def test_a_request_affects_no_more_than_was_asked(node):
     own = node()
     api = own.api()
@@ -149,7 +179,7 @@ def test_a_request_affects_no_more_than_was_asked(node):
     for route, body in [(DELETE, {}), (DELETE, {"topic": None}), (DELETE, {"field": "temp"}), (DELETE, {"topic": ""}),
                         (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
                         (DELETE, {"filter": {}}), (DELETE, {"from": "20270103"}), (DELETE, {"from": 2027}),
-                        (DELETE, {"to": "20270103120000"}), (DELETE, {"to": 365 * DAY}),
+                        (DELETE, {"to": "20270103120000"}), (DELETE, {"from": " 20270103"}), (DELETE, {"to": 365 * DAY}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
                         (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
                         (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:

@@ -207,6 +207,7 @@ pub(super) const DOCUMENT_DELETION: &[Field] = &[
     body("from", Value),
     body("to", Value),
     body("last_id", Unrecorded),
+    body("basis", Unrecorded),
     response("documents"),
 ];
 pub(super) const SERIES_DELETION: &[Field] = &[
@@ -216,6 +217,7 @@ pub(super) const SERIES_DELETION: &[Field] = &[
     body("from", Value),
     body("to", Value),
     body("last_id", Unrecorded),
+    body("basis", Unrecorded),
     response("series"),
 ];
 pub(super) const SERIES_REBUILD: &[Field] = &[body("dry_run", DryRun), response("documents")];

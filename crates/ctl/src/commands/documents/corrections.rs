@@ -40,7 +40,7 @@ struct Conditions {
     /// MQTT topic filter, such as 'cold/+/van-7'
     #[arg(long, value_name = "FILTER")]
     topic: Option<String>,
-    /// Start time: ISO 8601, milliseconds, or now-24h
+    /// Start time: ISO 8601 (UTC unless it has an offset or a zone), milliseconds, or now-24h
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// End time, which is not included
@@ -121,7 +121,7 @@ impl Correction {
             }
             confirm(&format!("{question} {subject}?"), false)?;
             if kind != Kind::Rebuild {
-                for key in ["last_id", "from", "to"] {
+                for key in ["last_id", "from", "to", "basis"] {
                     set(&mut body, key, field(&preview, key).clone());
                 }
             }
@@ -194,14 +194,16 @@ impl Correction {
         let name = escape_for_terminal(&self.collection);
         let documents = with_unit(count(report, "documents"), "document");
         let series = count(report, "series");
-        let has_times = !field(report, "from").is_null() || !field(report, "to").is_null();
-        match kind {
-            Kind::DeleteReadings => format!("{documents} of collection '{name}'"),
-            Kind::DeleteSeries if has_times => {
-                format!("the selected times from {series} series of collection '{name}'")
+        match (kind, describe_times(report)) {
+            (Kind::DeleteReadings, None) => format!("{documents} of collection '{name}'"),
+            (Kind::DeleteReadings, Some(times)) => {
+                format!("{documents} of collection '{name}' with times {times}")
             }
-            Kind::DeleteSeries => format!("{series} series of collection '{name}'"),
-            Kind::Rebuild => format!("the series of collection '{name}' from {documents}"),
+            (Kind::DeleteSeries, Some(times)) => {
+                format!("the times {times} in {series} series of collection '{name}'")
+            }
+            (Kind::DeleteSeries, None) => format!("{series} series of collection '{name}'"),
+            (Kind::Rebuild, _) => format!("the series of collection '{name}' from {documents}"),
         }
     }
 
@@ -211,6 +213,16 @@ impl Correction {
         } else {
             print_line(&format!("{verb} {subject}."));
         }
+    }
+}
+
+fn describe_times(report: &Value) -> Option<String> {
+    let time = |key| field(report, key).as_str().map(escape_for_terminal);
+    match (time("from"), time("to")) {
+        (Some(from), Some(to)) => Some(format!("from {from} until {to}")),
+        (Some(from), None) => Some(format!("since {from}")),
+        (None, Some(to)) => Some(format!("before {to}")),
+        (None, None) => None,
     }
 }
 

@@ -3,6 +3,8 @@
 //! Every request first counts what it selects, and then affects only the documents that existed at
 //! that time. Because the count reveals contents, a request also needs read permission.
 
+mod bounds;
+
 use std::time::{Duration, Instant};
 
 use menzil_core::Right;
@@ -12,12 +14,12 @@ use menzil_ingest::CorrectionStatus;
 use menzil_ingest::rules::Rules;
 use menzil_model::CollectionName;
 use menzil_node::metadata::ingest_rules;
-use menzil_parse::time::{self, Options as TimeOptions};
+use menzil_parse::time;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
+use self::bounds::parse_bound;
 use super::access::CollectionAccess;
-use super::series::parse_time;
 use super::turn::QueryPermit;
 use crate::http::prelude::*;
 use crate::http::request::change::not_found_with_reason;
@@ -25,11 +27,6 @@ use crate::http::request::change::not_found_with_reason;
 /// How long a request waits for its correction before it answers with 202.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A number is accepted as a time only from September 2001 until a year from now. Outside that range,
-/// it is more likely a date without hyphens, or has another unit than the one that is inferred.
-const NUMERIC_TIME_MS_MIN: i64 = 1_000_000_000_000;
-const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -48,9 +45,22 @@ pub(crate) struct CorrectionSelection {
     to: Option<Value>,
     /// The `last_id` of a dry run. Documents with a higher `_id` are not affected.
     last_id: Option<u64>,
+    /// The `basis` of a dry run. The request gets 409 if that dry run is outdated.
+    basis: Option<CorrectionBasis>,
     /// Only counts what is selected.
     #[serde(default)]
     dry_run: bool,
+}
+
+/// What a dry run has found. A rebuild can give documents other times and devices.
+#[derive(Clone, Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct CorrectionBasis {
+    /// The ID of the collection's last correction.
+    correction: Option<String>,
+    /// The number of selected documents.
+    documents: u64,
 }
 
 #[derive(Deserialize)]
@@ -77,6 +87,8 @@ struct CorrectionReport {
     kept_rollups: u64,
     /// The highest `_id` that a deletion affects.
     last_id: Option<u64>,
+    /// Only for a dry run: the state on which its count depends.
+    basis: Option<CorrectionBasis>,
     /// The start of the selection, as ISO 8601.
     from: Option<String>,
     /// The end of the selection, as ISO 8601.
@@ -104,7 +116,7 @@ pub(crate) async fn delete_documents(
 ) -> Reply {
     let target = Target::new(collections, &name).await?;
     let action = Action::DeleteDocuments(target.selection(&body)?);
-    target.correct(action, body.dry_run).await
+    target.correct(action, body.dry_run, body.basis).await
 }
 
 /// Deletes series, or their rollups in a range of time. The documents are kept.
@@ -121,7 +133,7 @@ pub(crate) async fn delete_series(
 ) -> Reply {
     let target = Target::new(collections, &name).await?;
     let action = Action::DeleteSeries(target.selection(&body)?);
-    target.correct(action, body.dry_run).await
+    target.correct(action, body.dry_run, body.basis).await
 }
 
 /// Computes the series again from the documents, under the current ingest rules.
@@ -143,7 +155,7 @@ pub(crate) async fn rebuild_series(
         ))
     })?;
     target
-        .correct(Action::Rebuild(settings), body.dry_run)
+        .correct(Action::Rebuild(settings), body.dry_run, None)
         .await
 }
 
@@ -229,19 +241,16 @@ impl Target {
             ));
         }
         let clock = &self.collections.request.node.clock;
-        let options = TimeOptions {
-            now_ms: clock.to_calendar_ms(clock.now_ms()).cast_signed(),
-            zone: menzil_documents::time::parse_zone("UTC")?,
-            ..TimeOptions::now()
-        };
-        let time = |key: &str, value: Option<&Value>| match value {
-            None => Ok(None),
-            Some(Value::String(text)) => parse_bound(key, text, &options).map(Some),
-            Some(other) => parse_bound(key, &other.to_string(), &options).map(Some),
+        let now_ms = clock.to_calendar_ms(clock.now_ms()).cast_signed();
+        let rules = self.rules();
+        let time = |key: &str, value: Option<&Value>| {
+            value
+                .map(|value| parse_bound(key, value, &rules, now_ms))
+                .transpose()
         };
         Ok(Selection {
             topic: body.topic.clone(),
-            has_routing_keys: self.rules().iter().any(|rule| rule.exchange.is_some()),
+            has_routing_keys: rules.iter().any(|rule| rule.exchange.is_some()),
             field: body.field.clone(),
             filter: body.filter.as_ref().map(ToString::to_string),
             from: time("from", body.from.as_ref())?,
@@ -251,11 +260,27 @@ impl Target {
         })
     }
 
-    async fn correct(self, action: Action, is_dry_run: bool) -> Reply {
-        let (action, preview) = self.preview(action).await?;
+    async fn correct(
+        self,
+        action: Action,
+        is_dry_run: bool,
+        expected: Option<CorrectionBasis>,
+    ) -> Reply {
+        let (action, preview, basis) = self.preview(action).await?;
+        if let Some(expected) = expected
+            && (basis.correction != expected.correction || basis.documents > expected.documents)
+        {
+            return Err(ApiError::new(
+                StatusCode::CONFLICT,
+                "conflict",
+                "nothing was deleted, because another correction or a change of the rules may have \
+                 changed the selection since it was counted; count it again",
+            ));
+        }
         let mut report = CorrectionReport::new(&action, preview);
         if is_dry_run {
             report.state = "dry_run";
+            report.basis = Some(basis);
         }
         if is_dry_run || preview == Preview::default() {
             return ok(&report);
@@ -283,7 +308,10 @@ impl Target {
         Ok(response)
     }
 
-    async fn preview(&self, mut action: Action) -> Result<(Action, Preview), ApiError> {
+    async fn preview(
+        &self,
+        mut action: Action,
+    ) -> Result<(Action, Preview, CorrectionBasis), ApiError> {
         let permit = QueryPermit::acquire_for_export(&self.collections.request.caller).await?;
         let names = Arc::new(Mutex::new(vec![self.name.clone()]));
         let Self { collections, name } = self.clone();
@@ -293,8 +321,15 @@ impl Target {
             collections
                 .ingest
                 .check_correction(&collections.request.shard, &name, &action)?;
+            let last = collections
+                .ingest
+                .last_correction_id(&collections.request.shard, &name)?;
             let preview = Series::new(sink.database()?, &name).preview(&mut action)?;
-            Ok((action, preview))
+            let basis = CorrectionBasis {
+                correction: last.map(|id| id.to_string()),
+                documents: preview.documents,
+            };
+            Ok((action, preview, basis))
         };
         permit
             .spawn_query(Arc::clone(&self.collections), names, count)
@@ -331,18 +366,4 @@ fn has_conditions(filter: &RawValue) -> bool {
         .split_whitespace()
         .flat_map(str::chars)
         .eq(['{', '}'])
-}
-
-/// Parses `from` or `to`. A misread time would delete other readings than were meant.
-fn parse_bound(key: &str, text: &str, options: &TimeOptions) -> Result<i64, ApiError> {
-    let time_ms = parse_time(key, text, options)?;
-    let plausible = NUMERIC_TIME_MS_MIN..=options.now_ms + NUMERIC_LEAD_MS_MAX;
-    if text.parse::<f64>().is_ok() && time_ms != 0 && !plausible.contains(&time_ms) {
-        return Err(ApiError::bad_request(format_args!(
-            "{key}: the number {text} would mean {}; write the time as ISO 8601, such as \
-             2026-12-27 or 2026-12-27T06:00:00Z",
-            time::format(time_ms)
-        )));
-    }
-    Ok(time_ms)
 }

@@ -1,0 +1,59 @@
+//! Parses the times `from` and `to` of a deletion.
+//!
+//! A misread time would delete other readings than were meant, so every doubtful form is refused.
+
+use menzil_documents::time::parse_zone;
+use menzil_ingest::rules::Rules;
+use menzil_parse::time::{self, Options};
+
+use super::super::series::parse_time;
+use crate::http::prelude::*;
+
+/// A number is accepted as a time only from September 2001 until a year from now. Outside that range,
+/// it is more likely a date without hyphens, or has another unit than the one that is inferred.
+const NUMERIC_TIME_MS_MIN: i64 = 1_000_000_000_000;
+const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
+
+pub(super) fn parse_bound(
+    key: &str,
+    value: &Value,
+    rules: &Rules,
+    now_ms: i64,
+) -> Result<i64, ApiError> {
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
+    let options = Options {
+        now_ms,
+        ..Options::now()
+    };
+    let time_ms = parse_time(key, &text, &options)?;
+
+    let without_numbers = Options {
+        number_is_time: false,
+        ..options.clone()
+    };
+    let is_number = parse_time(key, &text, &without_numbers).is_err();
+    let plausible = NUMERIC_TIME_MS_MIN..=now_ms + NUMERIC_LEAD_MS_MAX;
+    if is_number && time_ms != 0 && !plausible.contains(&time_ms) {
+        return Err(ApiError::bad_request(format_args!(
+            "{key}: the number {text} would mean {}; write the time as ISO 8601, such as \
+             2026-12-27 or 2026-12-27T06:00:00Z",
+            time::format(time_ms)
+        )));
+    }
+
+    for zone in rules.iter().filter_map(|rule| rule.timezone.as_deref()) {
+        let local = Options {
+            zone: parse_zone(zone)?,
+            ..options.clone()
+        };
+        if parse_time(key, &text, &local)? != time_ms {
+            return Err(ApiError::bad_request(format_args!(
+                "{key}: {text:?} has no time zone, and the collection's devices use {zone}; write \
+                 {text}[{zone}] for their time, or {text}[UTC]"
+            )));
+        }
+    }
+    Ok(time_ms)
+}
