@@ -447,24 +447,33 @@ fn add_repeated_series(
     Ok(all)
 }
 
-/// Adds sorted single readings to their rollups. One PostgreSQL statement can change a row only
-/// once, so round n adds the nth reading of each rollup.
+/// Adds sorted single readings to their rollups, except those that a rollup already has.
 fn replay_readings(
     tables: &mut Tables<'_>,
     resolution: Resolution,
     rows: &[RollupRow],
 ) -> Result<(), Error> {
-    let rows_by_rollup = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
-    let mut rounds: Vec<Vec<RollupRow>> = Vec::new();
-    for (round, row) in rows_by_rollup.flat_map(|rollup_rows| rollup_rows.iter().enumerate()) {
-        match rounds.get_mut(round) {
-            Some(rows) => rows.push(*row),
-            None => rounds.push(vec![*row]),
+    let by_rollup = || rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
+    // The statement that adds a summary skips it only as a whole, which suffices for one reading.
+    let keys: Vec<_> = by_rollup()
+        .filter_map(|readings| readings.get(1))
+        .map(|row| (row.time, row.series))
+        .collect();
+    let max_ids = tables.read_max_ids(resolution, &keys)?;
+    let mut merged = Vec::new();
+    for readings in by_rollup() {
+        let mut missing = readings.iter().filter(|row| {
+            let max_id = max_ids.get(&(row.time, row.series));
+            max_id.is_none_or(|id| row.summary.min_id > *id)
+        });
+        if let Some(mut rollup) = missing.next().copied() {
+            for row in missing {
+                rollup.summary.merge(&row.summary);
+            }
+            merged.push(rollup);
         }
     }
-    rounds
-        .iter()
-        .try_for_each(|rows| tables.add_rollups(resolution, rows))
+    tables.add_rollups(resolution, &merged)
 }
 
 /// Merges `new` into the summary of the same period, or inserts it. Returns whether it was

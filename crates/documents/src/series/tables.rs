@@ -44,7 +44,7 @@ pub(super) struct RollupRow {
     pub(super) time: i64,
     /// The number of the series.
     pub(super) series: i64,
-    summary: Summary,
+    pub(super) summary: Summary,
 }
 
 pub(super) struct Tables<'a> {
@@ -371,6 +371,35 @@ impl<'a> Tables<'a> {
             &columns,
             &replace_on_conflict("series", LATEST_SELECT_LIST),
         )
+    }
+
+    /// Returns the highest document id of each existing rollup, by its time and series.
+    pub(super) fn read_max_ids(
+        &mut self,
+        resolution: Resolution,
+        keys: &[(i64, i64)],
+    ) -> Result<HashMap<(i64, i64), i64>, Error> {
+        const KEYS_PER_SELECT: usize = 500;
+
+        let mut max_ids = HashMap::new();
+        for keys in keys.chunks(KEYS_PER_SELECT) {
+            let values: Vec<_> = keys
+                .iter()
+                .map(|(time, series)| format!("({time}, {series})"))
+                .collect();
+            // CROSS JOIN keeps SQLite from scanning the rollups.
+            let select = format!(
+                "SELECT time, series, max_id FROM (VALUES {}) AS wanted CROSS JOIN {} \
+                 WHERE time = wanted.column1 AND series = wanted.column2",
+                values.join(", "),
+                self.rollups(resolution)
+            );
+            self.db.select(&select, None, &mut |row| {
+                max_ids.insert((row.integer(0)?, row.integer(1)?), row.integer(2)?);
+                Ok(())
+            })?;
+        }
+        Ok(max_ids)
     }
 
     /// Adds readings to rollups that do not have them yet.
