@@ -48,6 +48,9 @@ const FREE_READINGS_PER_DAY: usize = 20_000;
 /// The approximate space of a reading that needs new rollups.
 const READING_BYTES: u64 = 256;
 
+/// This many readings of each new document can be counted even without spare space.
+pub const DOCUMENT_READINGS_MIN: usize = 8;
+
 const CLOCKS_MAX: usize = 100_000;
 
 /// The number of devices that the state names.
@@ -75,6 +78,7 @@ struct Clock {
     jumps: u8,
     free_readings: usize,
     used_share_bytes: u64,
+    used_wide_share_bytes: u64,
 }
 
 /// The disk space for the rollups of late readings.
@@ -83,6 +87,8 @@ pub struct RollupSpace {
     pub bytes: u64,
     /// What each device may take beyond that.
     pub share_bytes: u64,
+    /// How much of that a device may take for the readings beyond the first few of each document.
+    pub wide_share_bytes: u64,
 }
 
 /// How a reading follows the previous one of its device.
@@ -155,11 +161,15 @@ impl Clocks {
             Step::Backlog | Step::Scattered if fits => {
                 space.bytes -= bytes;
                 clock.used_share_bytes = 0;
+                clock.used_wide_share_bytes = 0;
                 false
             }
             Step::Backlog => {
                 clock.used_share_bytes += bytes;
+                clock.used_wide_share_bytes +=
+                    count.saturating_sub(DOCUMENT_READINGS_MIN) as u64 * READING_BYTES;
                 clock.used_share_bytes > space.share_bytes
+                    || clock.used_wide_share_bytes > space.wide_share_bytes
             }
             Step::Scattered => !is_free,
         };
@@ -225,6 +235,7 @@ impl Clocks {
             jumps: 0,
             free_readings: 0,
             used_share_bytes: 0,
+            used_wide_share_bytes: 0,
         };
         self.by_device.insert(device, clock);
     }
@@ -302,6 +313,7 @@ mod tests {
         RollupSpace {
             bytes: 0,
             share_bytes,
+            wide_share_bytes: share_bytes,
         }
     }
 
@@ -364,6 +376,7 @@ mod tests {
         let mut space = RollupSpace {
             bytes: 100 * READING_BYTES,
             share_bytes: 50 * READING_BYTES,
+            wide_share_bytes: 0,
         };
         let mut count_unmarked = |device| {
             let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);

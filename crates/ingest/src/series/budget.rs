@@ -11,7 +11,7 @@
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::RollupSpace;
+use menzil_documents::series::{DOCUMENT_READINGS_MIN, RollupSpace};
 use menzil_model::Name;
 use menzil_node::driver::Node;
 use menzil_node::resources::monitor::watermarks::{disk_headroom, disk_throttling_margin};
@@ -25,10 +25,6 @@ const UPDATE_BYTES: u64 = 1024;
 
 /// The updates that a transaction may always make.
 const UPDATES_MIN: usize = 2000;
-
-/// The same for each new document. Ordinary readings are then counted for as long as the disk alarm
-/// admits their messages.
-const DOCUMENT_UPDATES_MIN: usize = 8;
 
 /// The spare space that a rebuild needs for the write-ahead log.
 const REBUILD_BYTES_MIN: u64 = 16 << 20;
@@ -89,12 +85,10 @@ impl DiskBudget {
             Some(_) => 0,
             None => usable_bytes.saturating_sub(missing_margin_bytes),
         };
-        let fitting_bytes = usable_bytes.max(GROWTH_BYTES_MAX.cast_unsigned());
         RollupSpace {
             bytes,
-            share_bytes: (margin_bytes / 18)
-                .max(DEVICE_SHARE_BYTES_MIN)
-                .min(fitting_bytes / 2),
+            share_bytes: (margin_bytes / 18).max(DEVICE_SHARE_BYTES_MIN),
+            wide_share_bytes: usable_bytes.max(APPEND_GROWTH_BYTES_MAX.cast_unsigned()) / 2,
         }
     }
 
@@ -110,7 +104,8 @@ impl DiskBudget {
         } else if *self.growth_bytes.get_or_insert(0) >= APPEND_GROWTH_BYTES_MAX {
             return 0;
         }
-        updates.max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
+        // Ordinary readings are counted for as long as the disk alarm admits their messages.
+        updates.max(UPDATES_MIN + documents * DOCUMENT_READINGS_MIN)
     }
 
     /// Whether a backfill could count the rest of a batch, so that an append need not count it all.
