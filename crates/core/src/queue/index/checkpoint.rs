@@ -38,8 +38,13 @@ impl QueueIndex {
         if !self.durable {
             return 0;
         }
+        self.held_count() * size_of::<QueueItem>() as u64
+    }
+
+    /// The number of entries outside the pages and the packed tail.
+    fn held_count(&self) -> u64 {
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
-        (listed as u64 + self.unacked.len() + self.delayed_count()) * size_of::<QueueItem>() as u64
+        listed as u64 + self.unacked.len() + self.delayed_count()
     }
 
     /// Loads a page of entries from a checkpoint.
@@ -82,11 +87,10 @@ impl QueueIndex {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
-        let mut decoded: Vec<QueueItem> = self
-            .entries_held_in_memory()
-            .map(|loaded| loaded.item)
-            .filter(|item| item.durable)
-            .collect();
+        // A list that grows would briefly take up to three times the memory.
+        let mut decoded = Vec::with_capacity(usize::try_from(self.held_count()).unwrap_or(0));
+        let items = self.entries_held_in_memory().map(|loaded| loaded.item);
+        decoded.extend(items.filter(|item| item.durable));
         decoded.sort_unstable_by_key(|item| item.sequence);
         let pages = self.pages.iter().map(|page| page.content.clone()).collect();
         (pages, decoded, self.packed_tail.clone())
