@@ -358,6 +358,7 @@ impl Writer {
     fn trim(&mut self, target: &Target<'_>) -> Result<(), Error> {
         let retention = target.rules.retention(target.now_ms());
         self.trimmed_at = None;
+        let mut was_trimmed = false;
         for _ in 0..DELETIONS_PER_TRIM_MAX {
             let has_deleted = self
                 .space
@@ -366,8 +367,9 @@ impl Writer {
                 self.trimmed_at = Some(Instant::now());
                 break;
             }
+            was_trimmed = true;
         }
-        space::report_size(target);
+        space::report_size(target, was_trimmed);
         Ok(())
     }
 }

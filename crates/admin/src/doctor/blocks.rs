@@ -112,18 +112,17 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
             format_count(count, "backlog")
         ),
     };
-    // Only the recent part of these is measured.
-    let preposition = if matches!(
-        blocked.cause.kind,
-        BacklogKind::Collection | BacklogKind::OfflineSessions
-    ) {
-        "by"
+    // Only the recent growth of a group is measured, and often only that of a collection.
+    let amount = if blocked.cause.kind == BacklogKind::OfflineSessions {
+        "by about"
+    } else if blocked.cause.kind == BacklogKind::Collection {
+        "to at least"
     } else {
-        "to"
+        "to about"
     };
     let text = format!(
-        "Publishers to {} are blocked, because {resource} is low and {subject} has grown {preposition} \
-         about {}.{forwarded}{others}",
+        "Publishers to {} are blocked, because {resource} is low and {subject} has grown {amount} \
+         {}.{forwarded}{others}",
         blocked.backlog.describe(quote),
         format_size(blocked.bytes)
     );

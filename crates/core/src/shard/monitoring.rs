@@ -59,6 +59,7 @@ use backlog::{BacklogId, Measurement};
 
 pub use backlog::{BacklogKind, BacklogName, QUEUE_MEMORY_BYTES};
 pub use blocks::BlockReason;
+pub use collection::CollectionSize;
 pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
 pub(crate) use excess::Exemption;

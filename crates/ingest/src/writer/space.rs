@@ -9,6 +9,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use menzil_core::CollectionSize;
 use menzil_documents::Error;
 use menzil_node::resources::monitor::watermarks::{DiskHeadroom, disk_headroom};
 
@@ -164,7 +165,7 @@ impl Drop for Claim<'_> {
 
 /// Near the disk limit, tells the shard the size of the collection, so that it is blamed for its own
 /// documents and not for those of the others in its file.
-pub(super) fn report_size(target: &Target<'_>) {
+pub(super) fn report_size(target: &Target<'_>, was_trimmed: bool) {
     // After an error, the previous size applies until the next trim.
     if headroom(target).is_some()
         && let Ok(collections) = target.sink.collections()
@@ -178,9 +179,13 @@ pub(super) fn report_size(target: &Target<'_>) {
             let files = *target.ingest.file_sizes.lock();
             joint_bytes = files.sum_if_larger(file_bytes).unwrap_or(0).max(file_bytes);
         }
-        target
-            .shard
-            .set_document_bytes(target.backlog.id, own.count, own.bytes, joint_bytes);
+        let size = CollectionSize {
+            count: own.count,
+            bytes: own.bytes,
+            joint_bytes,
+            was_trimmed,
+        };
+        target.shard.set_collection_size(target.backlog.id, size);
     }
 }
 

@@ -311,6 +311,26 @@ def test_collections_that_are_large_only_together_get_no_new_share_at_a_restart(
         assert "collection 'a'" in reason and count <= 4
 
 
+def test_a_collection_that_has_reached_its_retention_is_not_blamed_for_its_earlier_growth(node):
+    put_rule(node, "ring", topic="ring", max_documents=160)
+    ring, culprit = node.amqp(confirms=True), node.amqp("abandoned", confirms=True)
+    leave_headroom(node, 256, 100)
+    api = node.api()
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+
+    def feed_ring(_):
+        assert settled_publish(ring, 1, "amq.topic", "ring", body, PERSISTENT).name == "basic.ack"
+        until(lambda: not any(one["backlog"] for one in api.get("collections/%2F")), "the documents")
+
+    for _ in range(162):
+        feed_ring(None)
+    api.put("watermarks", {"disk_free_limit": api.get("watermarks")["disk_free"] - 8 * MIB})
+    assert "'abandoned'" in flood(culprit, "", "abandoned")[0]
+    for _ in range(10):
+        feed_ring(None)
+    assert not [event for event in ring.inbox if event.name == "connection.blocked" and "'ring'" in event.reason]
+
+
 def test_a_collection_at_its_retention_is_not_blamed_for_another(node):
     put_rule(node, "ring", topic="ring", max_documents=2)
     put_rule(node, "readings", topic="t")

@@ -1,12 +1,25 @@
 //! The disk space and memory for which a collection is blamed, apart from its waiting messages.
 
-use super::backlog::Measurement;
+use super::backlog::{ENTRY_BYTES, Measurement};
 use super::growth::IGNORED_GROWTH_BYTES;
 
 /// The approximate memory of a busy collection's batches and database cache.
 const WRITER_BYTES_MAX: u64 = 16 << 20;
 /// A small collection that was found at a start may grow by this fraction, because there can be many.
 const IGNORED_GROWTH_DIVISOR: u64 = 64;
+
+/// The size of a collection, as its writer reports it.
+#[derive(Clone, Copy, Debug)]
+pub struct CollectionSize {
+    /// The number of its documents.
+    pub count: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// The size of all collections on the node if this is one of the larger, and otherwise `bytes`.
+    pub joint_bytes: u64,
+    /// Whether retention has just deleted some of it.
+    pub was_trimmed: bool,
+}
 
 /// A collection's part in the database file that it shares with the others of its virtual host.
 #[derive(Debug)]
@@ -16,6 +29,7 @@ pub(super) struct CollectionShare {
     documents: Option<DocumentSize>,
     /// Whether all its documents count, and not only those that it has added near the limit.
     counts_all_documents: bool,
+    has_reached_retention: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,10 +45,18 @@ impl CollectionShare {
             received_bytes: 0,
             documents: None,
             counts_all_documents: false,
+            has_reached_retention: false,
         }
     }
 
-    pub(super) fn set_document_bytes(&mut self, bytes: u64) {
+    pub(super) fn set_size(&mut self, size: CollectionSize) {
+        // Blocking a collection that retention keeps level would save no space, and the block would
+        // never end. Its growth is therefore measured again from here, but only once.
+        if size.was_trimmed && !std::mem::replace(&mut self.has_reached_retention, true) {
+            self.documents = None;
+            self.counts_all_documents = false;
+        }
+        let bytes = size.bytes + size.count * ENTRY_BYTES;
         let bytes_min = self.documents.map_or(bytes, |own| own.bytes_min.min(bytes));
         self.documents = Some(DocumentSize { bytes, bytes_min });
     }

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use menzil_model::QueueId;
 
 use super::backlog::{
-    BacklogId, BacklogKind, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES,
-    message_bytes,
+    BacklogId, BacklogKind, BacklogName, Measurement, QUEUE_MEMORY_BYTES, message_bytes,
 };
+use super::collection::CollectionSize;
 use super::excess::EXCESS_BYTES_MAX;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, SizedBacklog};
@@ -97,16 +97,9 @@ impl Shard {
         self.monitoring.blocks.database_bytes = bytes;
     }
 
-    /// Sets the number and the size of a collection's documents. `joint_bytes` is the size of all
-    /// collections on the node if this is one of the larger, and otherwise its own.
+    /// Sets the size of a collection's documents.
     #[doc(hidden)]
-    pub fn set_document_bytes(
-        &mut self,
-        backlog: QueueId,
-        count: u64,
-        bytes: u64,
-        joint_bytes: u64,
-    ) {
+    pub fn set_collection_size(&mut self, backlog: QueueId, size: CollectionSize) {
         let blocks = &mut self.monitoring.blocks;
         let id = BacklogId::Queue(backlog);
         let Some(tracked) = blocks.tracked.get_mut(&id) else {
@@ -115,11 +108,11 @@ impl Shard {
         let Some(share) = &mut tracked.collection else {
             return;
         };
-        share.set_document_bytes(bytes + count * ENTRY_BYTES);
+        share.set_size(size);
         if let Some(bytes_min) = blocks.large_collection_bytes
             && let Stage::Blocking { headroom_bytes } = blocks.pressure.disk
             && tracked.block.is_none()
-            && joint_bytes >= bytes_min.max(headroom_bytes)
+            && size.joint_bytes >= bytes_min.max(headroom_bytes)
             && share.try_count_all_documents()
         {
             let queues = &self.queues.by_id;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
-    BacklogName, BacklogReview, BlockedBacklog, Pressure, QUEUES_PER_SCAN, QuotaUsage, Shard,
-    Survey, Weights,
+    BacklogName, BacklogReview, BlockedBacklog, CollectionSize, Pressure, QUEUES_PER_SCAN,
+    QuotaUsage, Shard, Survey, Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -64,9 +64,9 @@ impl ShardDriver {
         self.state.lock().shard.set_database_bytes(bytes);
     }
 
-    /// See [`Shard::set_document_bytes`].
-    pub fn set_document_bytes(&self, backlog: QueueId, count: u64, bytes: u64, joint_bytes: u64) {
-        self.change_blocks(|shard| shard.set_document_bytes(backlog, count, bytes, joint_bytes));
+    /// See [`Shard::set_collection_size`].
+    pub fn set_collection_size(&self, backlog: QueueId, size: CollectionSize) {
+        self.change_blocks(|shard| shard.set_collection_size(backlog, size));
     }
 
     /// Whether the virtual host has a quota, or is near a limit of memory or disk space.
