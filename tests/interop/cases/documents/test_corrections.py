@@ -156,7 +156,8 @@ def test_a_dry_run_is_outdated_by_a_rebuild(node):
     own = node()
     api = own.api()
     set_rule(own)
-    send(own, [("site/a/x", b'{"ts": %d, "at": %d, "temp": 1}' % times) for times in [(START + DAY, START), (START, START + DAY)]])
+    for times in (START + DAY, START), (START, START + DAY):
+        send(own, [("site/a/x", b'{"ts": %d, "at": %d, "temp": 1}' % times)])
 
     def count():
         asked = api.post(DELETE, {"to": START + HOUR, "dry_run": True})
@@ -179,7 +180,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
     for route, body in [(DELETE, {}), (DELETE, {"topic": None}), (DELETE, {"field": "temp"}), (DELETE, {"topic": ""}),
                         (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
                         (DELETE, {"filter": {}}), (DELETE, {"from": "20270103"}), (DELETE, {"from": 2027}),
-                        (DELETE, {"to": "20270103120000"}), (DELETE, {"from": " 20270103"}), (DELETE, {"to": 365 * DAY}),
+                        (DELETE, {"to": "20270103120000"}), (DELETE, {"from": " 20270103"}),
+                        (DELETE, {"to": 365 * DAY}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
                         (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
                         (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:

@@ -296,7 +296,8 @@ def test_one_backlog_does_not_pause_the_series_if_there_is_no_spare_space(small_
         set_rule(own)
         own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (38 << 20)})
         fields = {f"f{n}": n + 0.5 for n in range(200)}
-        send(own, one_each(*({"ts": START - n * HOUR // 4} | fields for n in reversed(range(400))), topic="site/a/gateway"))
+        backlog = [{"ts": START - n * HOUR // 4} | fields for n in reversed(range(400))]
+        send(own, one_each(*backlog, topic="site/a/gateway"))
         send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
         until(lambda: counted(own, field="temp") == 1, limit=60)
         assert 0 < counted(own, field="f1") < 400 == listed(own)["count"] - 1

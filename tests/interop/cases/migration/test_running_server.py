@@ -384,7 +384,8 @@ def test_remote_mqtt_clients_of_the_http_port_are_closed_with_the_last_public_li
         assert sock.recv(6, socket.MSG_WAITALL) == b"\x82\4\x20\2\0\0"
 
     users = user_entry("ada", password="pass")
-    server = node(f'mqtt_ws = "0.0.0.0:0"\n{users}', http_mqtt_always="false", proxy_listeners="http", proxy_trusted=HOST)
+    file = f'mqtt_ws = "0.0.0.0:0"\n{users}'
+    server = node(file, http_mqtt_always="false", proxy_listeners="http", proxy_trusted=HOST)
     # Without its flag, the listener follows the file.
     del server.ports["mqtt-ws"]
     server.crash()
