@@ -95,6 +95,6 @@ impl Options {
     }
 }
 
-const RECLAIM_PERCENT_MAX: u64 = 90;
+pub(crate) const RECLAIM_PERCENT_MAX: u64 = 90;
 const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 const RECORD_BYTES_MAX: u64 = 1 << 30;

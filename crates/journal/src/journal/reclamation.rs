@@ -10,6 +10,7 @@
 //! draining files are skipped, because their remaining records will probably be dead soon.
 //!
 //! While the disk is short of space, a *nearly empty* file is reclaimed even if it is recent or draining.
+//! Fuller files than usual are reclaimed too, but only while checkpoints keep up with freeing them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,7 @@ use crate::format::names::FileName;
 use crate::index::{FileEntry, FileKind, LocationIndex};
 use crate::journal::preparer::directory_error;
 use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
-use crate::options::Options;
+use crate::options::{Options, RECLAIM_PERCENT_MAX};
 
 /// The state that space reclamation keeps between steps.
 #[derive(Debug, Default)]
@@ -265,6 +266,17 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Returns the share of live records below which a file is reclaimed. A retry loop leaves its files
+    /// half live, so it would otherwise need twice the size of its messages.
+    fn reclaimable_percent(&self) -> u64 {
+        let percent = self.options.evacuate_below_percent;
+        if self.is_short_of_space() && self.unneeded_bytes() < self.options.segment_bytes {
+            (percent + percent / 3).min(RECLAIM_PERCENT_MAX)
+        } else {
+            percent
+        }
+    }
+
     /// Updates the reclamation backlog, and selects up to `budget_bytes` of referenced records to
     /// copy, from the files with the smallest share of referenced records.
     fn plan_reclamation_step(
@@ -274,6 +286,7 @@ impl<D: Disk> Journal<D> {
         budget_bytes: u64,
         target: TargetSpace,
     ) -> ReclamationPlan {
+        let live_percent_max = self.reclaimable_percent();
         let checkpoints = lock_mutex(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
         let mut sources = reclaimable_files(
@@ -282,6 +295,7 @@ impl<D: Disk> Journal<D> {
             &self.options,
             &state.unreadable,
             self.is_short_of_space(),
+            live_percent_max,
         );
         let dead = sources
             .iter()
@@ -465,6 +479,7 @@ fn reclaimable_files<F>(
     options: &Options,
     unreadable: &BTreeSet<u64>,
     is_short_of_space: bool,
+    live_percent_max: u64,
 ) -> Vec<ReclaimableFile> {
     let newest = locations.file_entries().map(|entry| entry.segment.id).max();
     let last_old_id = newest
@@ -496,7 +511,7 @@ fn reclaimable_files<F>(
         };
         let length = length.max(1);
         let live_bytes = entry.contents.live_bytes().min(length);
-        let is_mostly_dead = live_bytes * 100 < length * options.evacuate_below_percent;
+        let is_mostly_dead = live_bytes * 100 < length * live_percent_max;
         let is_old = entry.kind == FileKind::Cold || entry.segment.id <= last_old_id;
         let should_merge = small_files > SMALL_FILES_MAX && is_small(entry);
         let is_urgent = is_short_of_space && live_bytes < length / NEARLY_EMPTY_DIVISOR;
@@ -584,6 +599,26 @@ mod tests {
         assert_eq!(journal.reclaim_step().unwrap(), None);
         journal.set_short_of_space(true);
         assert_eq!(journal.reclaim_step().unwrap().unwrap().files, 1);
+    }
+
+    #[test]
+    fn a_segment_that_is_more_than_half_live_is_reclaimed_only_if_space_is_short() {
+        let journal = open(&MemoryDisk::new(1));
+        journal.finish_restoring_references();
+        for _ in 0..50 {
+            journal.append(SHARD, Class::Message, 1, |bytes| bytes.extend([0; 4800]));
+            journal.append(SHARD, Class::Message, 0, |bytes| bytes.extend([0; 3000]));
+            journal.step().unwrap();
+        }
+        let freeze = journal.freeze(SHARD);
+        journal.install_checkpoint(freeze, &[b"state"]).unwrap();
+        assert_eq!(journal.reclaim_step().unwrap(), None);
+        journal.set_short_of_space(true);
+        let mut freed_files = 0;
+        while let Some(reclaimed) = journal.reclaim_step().unwrap() {
+            freed_files += reclaimed.files;
+        }
+        assert_eq!(freed_files, 1, "further copies wait for a checkpoint");
     }
 
     #[test]
