@@ -7,6 +7,9 @@ use super::growth::IGNORED_GROWTH_BYTES;
 const WRITER_BYTES_MAX: u64 = 16 << 20;
 /// A small collection that was found at a start may grow by this fraction, because there can be many.
 const IGNORED_GROWTH_DIVISOR: u64 = 64;
+/// A collection is level if it keeps less than a thirty-second of this many received bytes.
+const WINDOW_BYTES: u64 = 2 << 20;
+const LEVEL_GROWTH_DIVISOR: u64 = 32;
 
 /// The size of a collection, as its writer reports it.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +32,15 @@ pub(super) struct CollectionShare {
     documents: Option<DocumentSize>,
     /// Whether all its documents count, and not only those that it has added near the limit.
     counts_all_documents: bool,
-    has_reached_retention: bool,
+    /// The start of the current window, once retention has deleted documents.
+    window: Option<Window>,
+}
+
+/// The start of a period in which the growth of the documents is compared with what they receive.
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    document_bytes: u64,
+    received_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,28 +56,49 @@ impl CollectionShare {
             received_bytes: 0,
             documents: None,
             counts_all_documents: false,
-            has_reached_retention: false,
+            window: None,
         }
     }
 
     pub(super) fn set_size(&mut self, size: CollectionSize) {
+        let bytes = size.bytes + size.count * ENTRY_BYTES;
         // Blocking a collection that retention keeps level would save no space, and the block would
-        // never end. Its growth is therefore measured again from here, but only once.
-        if size.was_trimmed && !std::mem::replace(&mut self.has_reached_retention, true) {
+        // never end. Its growth is therefore measured again from here.
+        if size.was_trimmed && self.has_become_level(bytes) {
             self.documents = None;
             self.counts_all_documents = false;
         }
-        let bytes = size.bytes + size.count * ENTRY_BYTES;
         let bytes_min = self.documents.map_or(bytes, |own| own.bytes_min.min(bytes));
         self.documents = Some(DocumentSize { bytes, bytes_min });
     }
 
+    /// Whether retention has just begun to delete, or has made room for nearly all of the last window.
+    fn has_become_level(&mut self, document_bytes: u64) -> bool {
+        let next = Window {
+            document_bytes,
+            received_bytes: self.received_bytes,
+        };
+        let Some(window) = self.window else {
+            self.window = Some(next);
+            return true;
+        };
+        let received_bytes = self.received_bytes - window.received_bytes;
+        if received_bytes < WINDOW_BYTES {
+            return false;
+        }
+        self.window = Some(next);
+        document_bytes <= window.document_bytes + received_bytes / LEVEL_GROWTH_DIVISOR
+    }
+
     /// Begins to count all documents if they have grown noticeably. Returns whether that is new.
     pub(super) fn try_count_all_documents(&mut self) -> bool {
+        let kept_bytes = self.kept_bytes();
         let has_grown = self.documents.is_some_and(|own| {
-            self.kept_bytes() > IGNORED_GROWTH_BYTES.min(own.bytes / IGNORED_GROWTH_DIVISOR)
+            kept_bytes > IGNORED_GROWTH_BYTES.min(own.bytes / IGNORED_GROWTH_DIVISOR)
         });
-        has_grown && !std::mem::replace(&mut self.counts_all_documents, true)
+        // At its retention, a collection varies with the sizes of its documents.
+        let is_varying = self.window.is_some() && kept_bytes < self.received_bytes / 2;
+        has_grown && !is_varying && !std::mem::replace(&mut self.counts_all_documents, true)
     }
 
     /// Adds the collection's documents and its writer to the measurement of its waiting messages.
@@ -96,5 +128,44 @@ impl CollectionShare {
             .documents
             .map_or(u64::MAX, |own| own.bytes - own.bytes_min);
         self.received_bytes.min(growth)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Receives 1 MiB for each of the sizes, which retention leaves.
+    fn receive(share: &mut CollectionShare, sizes_mib: impl IntoIterator<Item = u64>) {
+        for bytes in sizes_mib.into_iter().map(|size| size * MIB) {
+            share.received_bytes += MIB;
+            share.set_size(CollectionSize {
+                count: 0,
+                bytes,
+                joint_bytes: bytes,
+                was_trimmed: true,
+            });
+        }
+    }
+
+    #[test]
+    fn growth_counts_only_until_retention_keeps_the_collection_level_again() {
+        let mut share = CollectionShare::new(0);
+        receive(&mut share, 120..=150);
+        assert_eq!(share.kept_bytes(), 30 * MIB);
+        assert!(share.try_count_all_documents());
+        receive(&mut share, [150; 4]);
+        assert_eq!(share.kept_bytes(), 0);
+        assert!(!share.counts_all_documents);
+    }
+
+    #[test]
+    fn a_collection_that_varies_at_its_retention_does_not_count_as_a_whole() {
+        let mut share = CollectionShare::new(0);
+        receive(&mut share, [140, 140, 140, 140, 140, 141, 142]);
+        assert_eq!(share.kept_bytes(), 2 * MIB);
+        assert!(!share.try_count_all_documents());
     }
 }
