@@ -146,7 +146,9 @@ def test_a_time_without_a_zone_is_refused_if_the_devices_have_one(node):
     set_rule(own, timezone="Europe/Istanbul")
     send(own, [("site/a/x", b'{"ts": "2026-01-03T%d:30:00", "temp": 1}' % hour) for hour in (12, 15)])
     command = ["documents", "delete-readings", "readings", "--data-dir", own.data, "--yes", "--to"]
-    assert "2026-01-03T13:00[Europe/Istanbul]" in menzil(*command, "2026-01-03T13:00", code=1)
+    assert "2026-01-03T10:00:00Z for their time" in menzil(*command, "2026-01-03T13:00", code=1)
+    local_filter = {"$or": [{"_time": {"$lt": "2026-01-03T13:00"}}]}
+    assert own.api().request("POST", DELETE, {"filter": local_filter}).status == 400
     assert "1 document of collection 'readings' with times before 2026-01-03T10:00:00Z" in menzil(
         *command, "2026-01-03T13:00[Europe/Istanbul]")
     assert [one["ts"] for one in documents(own.api())] == ["2026-01-03T15:30:00"]
@@ -191,7 +193,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
 
     asked = api.post(DELETE_SERIES, {"topic": "#", "dry_run": True})
     send(own, [(topic, b'{"ts": %d, "temp": 2}' % (START + HOUR)) for topic in ("site/a/x", "site/a/y")])
-    correct(api, DELETE_SERIES, {"topic": "#", "last_id": asked["last_id"]})
+    confirmed = {"topic": "#", "last_id": asked["last_id"], "basis": asked["basis"]}
+    assert correct(api, DELETE_SERIES, confirmed)["series"] == 1
     check(api, documents(api)[1:], ROLLUPS)
 
 

@@ -18,7 +18,7 @@ use menzil_parse::time;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
-use self::bounds::parse_bound;
+use self::bounds::{check_filter_times, parse_bound};
 use super::access::CollectionAccess;
 use super::turn::QueryPermit;
 use crate::http::prelude::*;
@@ -61,6 +61,8 @@ struct CorrectionBasis {
     correction: Option<String>,
     /// The number of selected documents.
     documents: u64,
+    /// The number of selected series.
+    series: u64,
 }
 
 #[derive(Deserialize)]
@@ -243,6 +245,12 @@ impl Target {
         let clock = &self.collections.request.node.clock;
         let now_ms = clock.to_calendar_ms(clock.now_ms()).cast_signed();
         let rules = self.rules();
+        // An invalid filter is refused when it is used.
+        if let Some(filter) = &body.filter
+            && let Ok(filter) = serde_json::from_str(filter.get())
+        {
+            check_filter_times(&filter, None, &rules)?;
+        }
         let time = |key: &str, value: Option<&Value>| {
             value
                 .map(|value| parse_bound(key, value, &rules, now_ms))
@@ -267,7 +275,7 @@ impl Target {
         expected: Option<CorrectionBasis>,
     ) -> Reply {
         let (action, preview, basis) = self.preview(action).await?;
-        if let Some(expected) = expected
+        if let Some(expected) = &expected
             && (basis.correction != expected.correction || basis.documents > expected.documents)
         {
             return Err(ApiError::new(
@@ -278,6 +286,10 @@ impl Target {
             ));
         }
         let mut report = CorrectionReport::new(&action, preview);
+        // The series that have begun since the dry run are matched, but have no selected readings.
+        if let Some(expected) = expected {
+            report.series = report.series.min(expected.series);
+        }
         if is_dry_run {
             report.state = "dry_run";
             report.basis = Some(basis);
@@ -328,6 +340,7 @@ impl Target {
             let basis = CorrectionBasis {
                 correction: last.map(|id| id.to_string()),
                 documents: preview.documents,
+                series: preview.series,
             };
             Ok((action, preview, basis))
         };

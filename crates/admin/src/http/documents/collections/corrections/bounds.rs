@@ -1,4 +1,4 @@
-//! Parses the times `from` and `to` of a deletion.
+//! Parses the times `from` and `to` of a deletion, and checks those in its filter.
 //!
 //! A misread time would delete other readings than were meant, so every doubtful form is refused.
 
@@ -13,6 +13,9 @@ use crate::http::prelude::*;
 /// it is more likely a date without hyphens, or has another unit than the one that is inferred.
 const NUMERIC_TIME_MS_MIN: i64 = 1_000_000_000_000;
 const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
+
+/// The keys of a filter below which strings are read as times.
+const TIME_KEYS: [&str; 3] = ["_time", "_received_at", "$date"];
 
 pub(super) fn parse_bound(
     key: &str,
@@ -31,7 +34,7 @@ pub(super) fn parse_bound(
 
     let without_numbers = Options {
         number_is_time: false,
-        ..options.clone()
+        ..options
     };
     let is_number = parse_time(key, &text, &without_numbers).is_err();
     let plausible = NUMERIC_TIME_MS_MIN..=now_ms + NUMERIC_LEAD_MS_MAX;
@@ -43,17 +46,50 @@ pub(super) fn parse_bound(
         )));
     }
 
+    require_zone(key, &text, rules)?;
+    Ok(time_ms)
+}
+
+/// Refuses the local times that a filter compares with the times of documents. `key` is the name
+/// of the enclosing field, if its strings are read as times. The JSON parser limits the depth.
+pub(super) fn check_filter_times(
+    filter: &Value,
+    key: Option<&str>,
+    rules: &Rules,
+) -> Result<(), ApiError> {
+    match (filter, key) {
+        (Value::String(text), Some(key)) => require_zone(key, text, rules),
+        (Value::Array(items), _) => items
+            .iter()
+            .try_for_each(|item| check_filter_times(item, key, rules)),
+        (Value::Object(fields), _) => fields.iter().try_for_each(|(name, value)| {
+            let is_time = TIME_KEYS.contains(&name.as_str());
+            check_filter_times(value, if is_time { Some(name) } else { key }, rules)
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a time that has another meaning in the time zone of a rule than in UTC.
+fn require_zone(key: &str, text: &str, rules: &Rules) -> Result<(), ApiError> {
+    let options = Options::now();
+    let Ok(time_ms) = parse_time(key, text, &options) else {
+        return Ok(());
+    };
     for zone in rules.iter().filter_map(|rule| rule.timezone.as_deref()) {
         let local = Options {
             zone: parse_zone(zone)?,
             ..options.clone()
         };
-        if parse_time(key, &text, &local)? != time_ms {
+        let local_ms = parse_time(key, text, &local)?;
+        if local_ms != time_ms {
             return Err(ApiError::bad_request(format_args!(
-                "{key}: {text:?} has no time zone, and the collection's devices use {zone}; write \
-                 {text}[{zone}] for their time, or {text}[UTC]"
+                "{key}: {text:?} has no offset, and the collection's devices use {zone}; write \
+                 {} for their time, or {} for UTC",
+                time::format(local_ms),
+                time::format(time_ms)
             )));
         }
     }
-    Ok(time_ms)
+    Ok(())
 }
