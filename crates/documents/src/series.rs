@@ -39,7 +39,7 @@ pub use self::query::{Bucket, LatestReading, Plan, Range};
 pub use self::reading_rule::{FieldRange, ReadingRule};
 pub use self::readings::{DocumentReader, Skip};
 pub use self::repeats::Repeats;
-pub use self::scattered::{Clocks, DOCUMENT_READINGS_MIN, RollupSpace, mark_as_scattered};
+pub use self::scattered::{Clocks, RollupSpace, mark_as_scattered};
 pub use self::state::{Settings, State};
 pub use self::step::{Step, parse_duration};
 pub use self::summary::Resolution;

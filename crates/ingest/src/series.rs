@@ -254,18 +254,18 @@ impl SeriesWriter {
 
     /// Marks the documents whose late readings would take the space of the other devices. Once
     /// stored without the mark, they would have to be counted before any later document. Returns
-    /// their ids.
+    /// their ids, and the number of late documents that were admitted although space is short.
     fn mark_scattered(
         &mut self,
         target: &Target<'_>,
         rows: &mut Cow<'_, [Row]>,
         from: Cursor,
-    ) -> Vec<u64> {
+    ) -> (Vec<u64>, usize) {
         let Some(state) = &self.state else {
-            return Vec::new();
+            return (Vec::new(), 0);
         };
         if !target.ingest.store.is_sqlite() {
-            return Vec::new();
+            return (Vec::new(), 0);
         }
         if state.counted_id >= from.last_id {
             self.uncounted_late_bytes = 0;
@@ -275,7 +275,7 @@ impl SeriesWriter {
         let bytes_before = space.bytes;
         let ids = self.clocks.mark(rows, state, &mut space);
         self.uncounted_late_bytes += bytes_before - space.bytes;
-        ids
+        (ids, space.shared_documents)
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
@@ -292,11 +292,7 @@ impl SeriesWriter {
             target.sink.append(collection, rows, from, to)?;
             return Ok(Vec::new());
         };
-        let mut updates_max = self.budget.for_append(target, rows.len());
-        if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
-            updates_max = updates_max.min(SLICE_UPDATES_MAX);
-        }
-        let series = target.series()?.with_updates_max(updates_max);
+        let series = target.series()?;
         if settings.drops_repeats && self.repeats.is_none() {
             self.repeats = Some(Repeats::load(series, settings, &[])?);
         }
@@ -304,11 +300,19 @@ impl SeriesWriter {
             Some(repeats) => repeats.mark(rows),
             None => Cow::Borrowed(rows),
         };
-        let marked_ids = self.mark_scattered(target, &mut rows, from);
+        let (marked_ids, late_count) = self.mark_scattered(target, &mut rows, from);
+        let current_count = rows.len().saturating_sub(late_count + marked_ids.len());
+        let mut updates_max = self.budget.for_append(target, current_count);
+        if self.uses_slices(target) && DiskBudget::has_room_for_backfill(target) {
+            updates_max = updates_max.min(SLICE_UPDATES_MAX);
+        }
+        let series = series.with_updates_max(updates_max);
         let is_counting = updates_max > 0 && !self.is_backfilling(from);
-        let (state, skipped) = self.budget.track_append(target, &rows, is_counting, || {
-            series.append(&rows, from, to)
-        })?;
+        let (state, skipped) =
+            self.budget
+                .track_append(target, &rows, late_count, is_counting, || {
+                    series.append(&rows, from, to)
+                })?;
         if (from.last_id..to.last_id).contains(&state.counted_id) {
             self.finishing_since = Some(Instant::now());
         }

@@ -23,6 +23,9 @@ const QUARTER_HOUR_MS: i64 = 900_000;
 
 /// Only readings whose times are further than this from their arrival are examined.
 const OFFSET_MS_MIN: u64 = DAY_MS;
+/// The same for a *wide* document, because the rollups of less than a day of those can pause the series.
+const WIDE_OFFSET_MS_MIN: u64 = 3_600_000;
+const WIDE_READINGS_MIN: usize = 9;
 
 /// No outage of a device explains a reading that is further than this from its arrival.
 const REMOTE_MS: u64 = 366 * DAY_MS;
@@ -47,9 +50,6 @@ const FREE_READINGS_PER_DAY: usize = 20_000;
 
 /// The approximate space of a reading that needs new rollups.
 const READING_BYTES: u64 = 256;
-
-/// This many readings of each new document can be counted even without spare space.
-pub const DOCUMENT_READINGS_MIN: usize = 8;
 
 const CLOCKS_MAX: usize = 100_000;
 
@@ -78,7 +78,6 @@ struct Clock {
     jumps: u8,
     free_readings: usize,
     used_share_bytes: u64,
-    used_wide_share_bytes: u64,
 }
 
 /// The disk space for the rollups of late readings.
@@ -87,8 +86,8 @@ pub struct RollupSpace {
     pub bytes: u64,
     /// What each device may take beyond that.
     pub share_bytes: u64,
-    /// How much of that a device may take for the readings beyond the first few of each document.
-    pub wide_share_bytes: u64,
+    /// The number of documents that [`Clocks::mark`] has left unmarked as part of a share.
+    pub shared_documents: usize,
 }
 
 /// How a reading follows the previous one of its device.
@@ -117,14 +116,17 @@ impl Clocks {
         let mut path = String::new();
         let mut marked = Vec::new();
         for (position, row) in rows.iter().enumerate() {
-            let Some(time) = examined_time(row) else {
-                continue;
-            };
             let arrival = row.received_at.cast_signed();
+            let time = device_time(row).unwrap_or(arrival);
+            let count_min = match time.abs_diff(arrival) {
+                offset if offset > OFFSET_MS_MIN => 1,
+                offset if offset > WIDE_OFFSET_MS_MIN => WIDE_READINGS_MIN,
+                _ => continue,
+            };
             let mut count = 0;
             readings::visit(row, state, &mut path, &mut |_, _| count += 1);
             let device = self.hasher.hash_one(readings::topic(row, state));
-            if count > 0 && self.must_mark(device, [time, arrival], count, space) {
+            if count >= count_min && self.must_mark(device, [time, arrival], count, space) {
                 marked.push(position);
             }
         }
@@ -161,15 +163,13 @@ impl Clocks {
             Step::Backlog | Step::Scattered if fits => {
                 space.bytes -= bytes;
                 clock.used_share_bytes = 0;
-                clock.used_wide_share_bytes = 0;
                 false
             }
             Step::Backlog => {
                 clock.used_share_bytes += bytes;
-                clock.used_wide_share_bytes +=
-                    count.saturating_sub(DOCUMENT_READINGS_MIN) as u64 * READING_BYTES;
-                clock.used_share_bytes > space.share_bytes
-                    || clock.used_wide_share_bytes > space.wide_share_bytes
+                let is_in_share = clock.used_share_bytes <= space.share_bytes;
+                space.shared_documents += usize::from(is_in_share);
+                !is_in_share
             }
             Step::Scattered => !is_free,
         };
@@ -235,7 +235,6 @@ impl Clocks {
             jumps: 0,
             free_readings: 0,
             used_share_bytes: 0,
-            used_wide_share_bytes: 0,
         };
         self.by_device.insert(device, clock);
     }
@@ -265,10 +264,6 @@ pub fn mark_as_scattered(row: &mut Row) {
     if let Some(members) = row.doc.strip_prefix('{') {
         row.doc = format!("{{{KEY}true,{members}");
     }
-}
-
-fn examined_time(row: &Row) -> Option<i64> {
-    device_time(row).filter(|time| time.abs_diff(row.received_at.cast_signed()) > OFFSET_MS_MIN)
 }
 
 /// Whether a document was marked since the last rebuild.
@@ -313,7 +308,7 @@ mod tests {
         RollupSpace {
             bytes: 0,
             share_bytes,
-            wide_share_bytes: share_bytes,
+            shared_documents: 0,
         }
     }
 
@@ -376,7 +371,7 @@ mod tests {
         let mut space = RollupSpace {
             bytes: 100 * READING_BYTES,
             share_bytes: 50 * READING_BYTES,
-            wide_share_bytes: 0,
+            shared_documents: 0,
         };
         let mut count_unmarked = |device| {
             let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);
@@ -385,6 +380,7 @@ mod tests {
                 .count()
         };
         assert_eq!([count_unmarked(0), count_unmarked(1)], [150, 50]);
+        assert_eq!(space.shared_documents, 100);
     }
 
     #[test]

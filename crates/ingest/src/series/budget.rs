@@ -11,7 +11,7 @@
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::{DOCUMENT_READINGS_MIN, RollupSpace};
+use menzil_documents::series::RollupSpace;
 use menzil_model::Name;
 use menzil_node::driver::Node;
 use menzil_node::resources::monitor::watermarks::{disk_headroom, disk_throttling_margin};
@@ -25,6 +25,10 @@ const UPDATE_BYTES: u64 = 1024;
 
 /// The updates that a transaction may always make.
 const UPDATES_MIN: usize = 2000;
+
+/// The same for each new document that belongs to no backlog. Ordinary readings are then counted for as long as the disk alarm
+/// admits their messages.
+const DOCUMENT_UPDATES_MIN: usize = 8;
 
 /// The spare space that a rebuild needs for the write-ahead log.
 const REBUILD_BYTES_MIN: u64 = 16 << 20;
@@ -44,12 +48,13 @@ const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
 const DOCUMENT_BYTES_FACTOR: usize = 4;
 
 /// How far a backfill without spare space may get ahead of retention.
-const GROWTH_BYTES_MAX: i64 = 1 << 20;
+const GROWTH_BYTES_MAX: i64 = 2 << 20;
 
 /// The same for new documents. It is more than a backfill can leave.
-const APPEND_GROWTH_BYTES_MAX: i64 = 2 << 20;
+const APPEND_GROWTH_BYTES_MAX: i64 = 3 << 20;
 
-/// What the rollups of a new document may take without counting towards that limit.
+/// What the rollups of a new document may take without counting towards that limit, unless it is part of
+/// a device's backlog.
 const DOCUMENT_ROLLUP_BYTES: usize = 2048;
 
 #[derive(Default)]
@@ -85,10 +90,14 @@ impl DiskBudget {
             Some(_) => 0,
             None => usable_bytes.saturating_sub(missing_margin_bytes),
         };
+        // A share counts a reading with about twice its real space.
+        let fitting_bytes = (usable_bytes / 2).max(GROWTH_BYTES_MAX.cast_unsigned());
         RollupSpace {
             bytes,
-            share_bytes: (margin_bytes / 18).max(DEVICE_SHARE_BYTES_MIN),
-            wide_share_bytes: usable_bytes.max(APPEND_GROWTH_BYTES_MAX.cast_unsigned()) / 2,
+            share_bytes: (margin_bytes / 18)
+                .max(DEVICE_SHARE_BYTES_MIN)
+                .min(fitting_bytes),
+            shared_documents: 0,
         }
     }
 
@@ -96,7 +105,8 @@ impl DiskBudget {
         self.freed_bytes - self.reused_bytes
     }
 
-    /// Returns the limit on the updates of a transaction that stores new documents.
+    /// Returns the limit on the updates of a transaction that stores new documents, of which
+    /// `documents` belong to no backlog.
     pub(super) fn for_append(&mut self, target: &Target<'_>, documents: usize) -> usize {
         let updates = self.fitting_updates(target);
         if updates >= UPDATES_MIN {
@@ -104,8 +114,7 @@ impl DiskBudget {
         } else if *self.growth_bytes.get_or_insert(0) >= APPEND_GROWTH_BYTES_MAX {
             return 0;
         }
-        // Ordinary readings are counted for as long as the disk alarm admits their messages.
-        updates.max(UPDATES_MIN + documents * DOCUMENT_READINGS_MIN)
+        updates.max(UPDATES_MIN + documents * DOCUMENT_UPDATES_MIN)
     }
 
     /// Whether a backfill could count the rest of a batch, so that an append need not count it all.
@@ -144,11 +153,12 @@ impl DiskBudget {
     }
 
     /// Stores new documents, and accounts for the space that they take. `is_counting` is false if they
-    /// wait for a backfill.
+    /// wait for a backfill, and `late_count` of them belong to backlogs.
     pub(super) fn track_append<T>(
         &mut self,
         target: &Target<'_>,
         rows: &[Row],
+        late_count: usize,
         is_counting: bool,
         append: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -167,7 +177,8 @@ impl DiskBudget {
             && is_counting
         {
             // Small documents make up for earlier growth, but save nothing for later.
-            let free_bytes = (document_bytes + rows.len() * DOCUMENT_ROLLUP_BYTES) as u64;
+            let current_count = rows.len().saturating_sub(late_count);
+            let free_bytes = (document_bytes + current_count * DOCUMENT_ROLLUP_BYTES) as u64;
             let total_bytes = (*growth_bytes + added_bytes).saturating_sub_unsigned(free_bytes);
             *growth_bytes = total_bytes.max(0.min(*growth_bytes));
         }

@@ -128,7 +128,8 @@ def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
         rule = {"collection": "readings", "exchange": "amq.topic", "time_field": "ts", "split_path": "r",
                 "series": True, "device_field": "id"}
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
-        readings = [{"ts": START - n * 16 * HOUR, "id": "ab"[n % 2]} for n in range(500)]
+        # Each device stays within its own share.
+        readings = [{"ts": START - n * 16 * HOUR, "id": "abcdefghij"[n % 10]} for n in range(500)]
         batch = {"r": readings} | {f"f{n}": 0.5 for n in range(100)}
         ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
         until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
@@ -289,19 +290,39 @@ def test_other_patterns_of_a_broken_clock_do_not_pause_the_series(short_of_space
     assert 0 < counted(own, field="f1") < 600
 
 
-def test_one_backlog_does_not_pause_the_series_if_there_is_no_spare_space(small_disk, until):
+@pytest.mark.parametrize("headroom_mib, width, count", [(38, 200, 400), (38, 600, 95), (38, 8, 8000)])
+def test_one_backlog_takes_only_its_share_if_there_is_no_spare_space(small_disk, until, headroom_mib, width, count):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
         own.start()
         set_rule(own)
-        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (38 << 20)})
-        fields = {f"f{n}": n + 0.5 for n in range(200)}
-        backlog = [{"ts": START - n * HOUR // 4} | fields for n in reversed(range(400))]
+        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (headroom_mib << 20)})
+        fields = {f"f{n}": n + 0.5 for n in range(width)}
+        now = int(time.time() * 1000)
+        backlog = [{"ts": now - n * HOUR // 4} | fields for n in reversed(range(count))]
         send(own, one_each(*backlog, topic="site/a/gateway"))
-        send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
+        send(own, one_each({"ts": now, "temp": 4}, topic="site/a/good"))
         until(lambda: counted(own, field="temp") == 1, limit=60)
-        assert 0 < counted(own, field="f1") < 400 == listed(own)["count"] - 1
+        assert 0 < counted(own, field="f1") < count == listed(own)["count"] - 1
         until(lambda: "'site/a/gateway'" in findings(own).get("series_limit", ""), limit=60)
+        assert own.api().get("watermarks")["alarms"] == []
+
+
+def test_the_narrow_backlogs_of_many_devices_pause_the_series_before_the_alarm(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own)
+        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (20 << 20)})
+        fields = {f"f{n}": n + 0.5 for n in range(8)}
+        backlog = [{"ts": START - n * HOUR} | fields for n in reversed(range(400))]
+        for device in range(40):
+            send(own, one_each(*backlog, topic=f"site/a/{device}"))
+        send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
+        until(lambda: "series_paused" in findings(own) and listed(own)["count"] == 16_001, limit=60)
+        assert own.api().get("watermarks")["alarms"] == []
+        add_space(own, until)
+        until(lambda: counted(own, field="f1") == 16_000, limit=120)
 
 
 def test_a_restore_leaves_out_the_readings_that_the_server_has_marked(short_of_space, tmp_path, until):
