@@ -146,9 +146,16 @@ def test_a_time_without_a_zone_is_refused_if_the_devices_have_one(node):
     set_rule(own, timezone="Europe/Istanbul")
     send(own, [("site/a/x", b'{"ts": "2026-01-03T%d:30:00", "temp": 1}' % hour) for hour in (12, 15)])
     command = ["documents", "delete-readings", "readings", "--data-dir", own.data, "--yes", "--to"]
-    assert "2026-01-03T10:00:00Z for their time" in menzil(*command, "2026-01-03T13:00", code=1)
-    local_filter = {"$or": [{"_time": {"$lt": "2026-01-03T13:00"}}]}
-    assert own.api().request("POST", DELETE, {"filter": local_filter}).status == 400
+    rule = {"collection": "readings", "topic": "west/+", "time_field": "ts", "timezone": "America/New_York"}
+    own.api().put("ingest-rules/%2F/west", rule)
+    advice = menzil(*command, "2026-01-03T13:00", code=1)
+    assert "2026-01-03T18:00:00Z for America/New_York, 2026-01-03T10:00:00Z for Europe/Istanbul" in advice
+    for doubtful in [{"$or": [{"_time": {"$lt": "2026-01-03T13:00"}}]}, {"_time": {"$gte": 1_767_440_000}},
+                     {"_time": {"$lt": "2026-01-03T13:00[Europe/Istanbul]"}}, {"_received_at": {"$gt": 20260103}},
+                     {"$expr": {"$lt": ["$_time", "2026-01-03T13:00"]}}]:
+        assert own.api().request("POST", DELETE, {"filter": doubtful}).status == 400, doubtful
+    exact = {"_time": {"$lt": "2026-01-03T13:00+03:00"}}
+    assert own.api().post(DELETE, {"filter": exact, "dry_run": True})["documents"] == 1
     assert "1 document of collection 'readings' with times before 2026-01-03T10:00:00Z" in menzil(
         *command, "2026-01-03T13:00[Europe/Istanbul]")
     assert [one["ts"] for one in documents(own.api())] == ["2026-01-03T15:30:00"]

@@ -2,6 +2,9 @@
 //!
 //! A misread time would delete other readings than were meant, so every doubtful form is refused.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use menzil_documents::time::parse_zone;
 use menzil_ingest::rules::Rules;
 use menzil_parse::time::{self, Options};
@@ -14,8 +17,10 @@ use crate::http::prelude::*;
 const NUMERIC_TIME_MS_MIN: i64 = 1_000_000_000_000;
 const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
 
-/// The keys of a filter below which strings are read as times.
+/// The keys of a filter below which values are read as times.
 const TIME_KEYS: [&str; 3] = ["_time", "_received_at", "$date"];
+const LIKELY_SECONDS: Range<f64> = 1e9..1e10;
+const LIKELY_DATES: Range<f64> = 19_700_101.0..21_000_101.0;
 
 pub(super) fn parse_bound(
     key: &str,
@@ -50,18 +55,31 @@ pub(super) fn parse_bound(
     Ok(time_ms)
 }
 
-/// Refuses the local times that a filter compares with the times of documents. `key` is the name
-/// of the enclosing field, if its strings are read as times. The JSON parser limits the depth.
+/// Refuses the doubtful times that a filter compares with the times of documents. `key` is the name
+/// of the enclosing field, if its values are read as times. The JSON parser limits the depth.
 pub(super) fn check_filter_times(
     filter: &Value,
     key: Option<&str>,
     rules: &Rules,
 ) -> Result<(), ApiError> {
     match (filter, key) {
-        (Value::String(text), Some(key)) => require_zone(key, text, rules),
-        (Value::Array(items), _) => items
-            .iter()
-            .try_for_each(|item| check_filter_times(item, key, rules)),
+        (Value::String(text), Some(key)) => {
+            refuse_named_zone(key, text)?;
+            require_zone(key, text, rules)
+        }
+        (Value::Number(number), Some(key)) => {
+            require_milliseconds(key, number.as_f64().unwrap_or_default())
+        }
+        (Value::Array(items), _) => {
+            // In `$expr`, a field is one of the operands.
+            let mut paths = items
+                .iter()
+                .filter_map(|item| item.as_str()?.strip_prefix('$'));
+            let key = paths.find(|path| TIME_KEYS.contains(path)).or(key);
+            items
+                .iter()
+                .try_for_each(|item| check_filter_times(item, key, rules))
+        }
         (Value::Object(fields), _) => fields.iter().try_for_each(|(name, value)| {
             let is_time = TIME_KEYS.contains(&name.as_str());
             check_filter_times(value, if is_time { Some(name) } else { key }, rules)
@@ -70,26 +88,58 @@ pub(super) fn check_filter_times(
     }
 }
 
+/// A filter ignores a zone in brackets.
+fn refuse_named_zone(key: &str, text: &str) -> Result<(), ApiError> {
+    if text.contains('[')
+        && let Ok(time_ms) = parse_time(key, text, &Options::now())
+    {
+        return Err(ApiError::bad_request(format_args!(
+            "{key}: a filter cannot name a time zone; write {text:?} as {}",
+            time::format(time_ms)
+        )));
+    }
+    Ok(())
+}
+
+/// A filter reads every number as milliseconds, so seconds or a date would mean January 1970.
+fn require_milliseconds(key: &str, number: f64) -> Result<(), ApiError> {
+    if LIKELY_SECONDS.contains(&number) || LIKELY_DATES.contains(&number) {
+        return Err(ApiError::bad_request(format_args!(
+            "{key}: a filter reads {number} as milliseconds since 1970; write the time as ISO 8601, \
+             such as 2026-12-27T06:00:00Z"
+        )));
+    }
+    Ok(())
+}
+
 /// Refuses a time that has another meaning in the time zone of a rule than in UTC.
 fn require_zone(key: &str, text: &str, rules: &Rules) -> Result<(), ApiError> {
     let options = Options::now();
     let Ok(time_ms) = parse_time(key, text, &options) else {
         return Ok(());
     };
-    for zone in rules.iter().filter_map(|rule| rule.timezone.as_deref()) {
+    let zones: BTreeSet<_> = rules
+        .iter()
+        .filter_map(|rule| rule.timezone.as_deref())
+        .collect();
+    let mut meanings = Vec::new();
+    for zone in zones {
         let local = Options {
             zone: parse_zone(zone)?,
             ..options.clone()
         };
         let local_ms = parse_time(key, text, &local)?;
         if local_ms != time_ms {
-            return Err(ApiError::bad_request(format_args!(
-                "{key}: {text:?} has no offset, and the collection's devices use {zone}; write \
-                 {} for their time, or {} for UTC",
-                time::format(local_ms),
-                time::format(time_ms)
-            )));
+            meanings.push(format!("{} for {zone}", time::format(local_ms)));
         }
     }
-    Ok(())
+    if meanings.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format_args!(
+        "{key}: {text:?} has no offset, and the collection has devices with local times; write {}, \
+         or {} for UTC",
+        meanings.join(", "),
+        time::format(time_ms)
+    )))
 }
