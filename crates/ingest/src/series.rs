@@ -275,7 +275,7 @@ impl SeriesWriter {
         let bytes_before = space.bytes;
         let ids = self.clocks.mark(rows, state, &mut space);
         self.uncounted_late_bytes += bytes_before - space.bytes;
-        (ids, space.shared_documents)
+        (ids, space.backlog_documents)
     }
 
     /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.

@@ -86,8 +86,8 @@ pub struct RollupSpace {
     pub bytes: u64,
     /// What each device may take beyond that.
     pub share_bytes: u64,
-    /// The number of documents that [`Clocks::mark`] has left unmarked as part of a share.
-    pub shared_documents: usize,
+    /// The number of documents that [`Clocks::mark`] has left unmarked in backlogs that do not fit.
+    pub backlog_documents: usize,
 }
 
 /// How a reading follows the previous one of its device.
@@ -118,16 +118,22 @@ impl Clocks {
         for (position, row) in rows.iter().enumerate() {
             let arrival = row.received_at.cast_signed();
             let time = device_time(row).unwrap_or(arrival);
-            let count_min = match time.abs_diff(arrival) {
-                offset if offset > OFFSET_MS_MIN => 1,
-                offset if offset > WIDE_OFFSET_MS_MIN => WIDE_READINGS_MIN,
-                _ => continue,
-            };
+            let offset = time.abs_diff(arrival);
+            if offset <= WIDE_OFFSET_MS_MIN {
+                continue;
+            }
             let mut count = 0;
             readings::visit(row, state, &mut path, &mut |_, _| count += 1);
             let device = self.hasher.hash_one(readings::topic(row, state));
-            if count >= count_min && self.must_mark(device, [time, arrival], count, space) {
-                marked.push(position);
+            let is_examined = count >= WIDE_READINGS_MIN || (count > 0 && offset > OFFSET_MS_MIN);
+            if is_examined {
+                if self.must_mark(device, [time, arrival], count, space) {
+                    marked.push(position);
+                }
+            } else if count > 0 && space.bytes == 0 {
+                // Such a backlog is never marked, but those of many devices must pause the series.
+                let step = self.advance(device, time, arrival);
+                space.backlog_documents += usize::from(step == Step::Backlog);
             }
         }
         let mut ids = Vec::new();
@@ -168,7 +174,7 @@ impl Clocks {
             Step::Backlog => {
                 clock.used_share_bytes += bytes;
                 let is_in_share = clock.used_share_bytes <= space.share_bytes;
-                space.shared_documents += usize::from(is_in_share);
+                space.backlog_documents += usize::from(is_in_share);
                 !is_in_share
             }
             Step::Scattered => !is_free,
@@ -308,7 +314,7 @@ mod tests {
         RollupSpace {
             bytes: 0,
             share_bytes,
-            shared_documents: 0,
+            backlog_documents: 0,
         }
     }
 
@@ -371,7 +377,7 @@ mod tests {
         let mut space = RollupSpace {
             bytes: 100 * READING_BYTES,
             share_bytes: 50 * READING_BYTES,
-            shared_documents: 0,
+            backlog_documents: 0,
         };
         let mut count_unmarked = |device| {
             let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);
@@ -380,7 +386,7 @@ mod tests {
                 .count()
         };
         assert_eq!([count_unmarked(0), count_unmarked(1)], [150, 50]);
-        assert_eq!(space.shared_documents, 100);
+        assert_eq!(space.backlog_documents, 100);
     }
 
     #[test]

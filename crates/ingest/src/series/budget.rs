@@ -97,7 +97,7 @@ impl DiskBudget {
             share_bytes: (margin_bytes / 18)
                 .max(DEVICE_SHARE_BYTES_MIN)
                 .min(fitting_bytes),
-            shared_documents: 0,
+            backlog_documents: 0,
         }
     }
 

@@ -308,15 +308,17 @@ def test_one_backlog_takes_only_its_share_if_there_is_no_spare_space(small_disk,
         assert own.api().get("watermarks")["alarms"] == []
 
 
-def test_the_narrow_backlogs_of_many_devices_pause_the_series_before_the_alarm(small_disk, until):
+@pytest.mark.parametrize("devices, count, step", [(40, 400, HOUR), (200, 80, HOUR // 4)], ids=["weeks", "hours"])
+def test_narrow_backlogs_of_many_devices_pause_the_series_before_the_alarm(small_disk, until, devices, count, step):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
         own.start()
         set_rule(own)
-        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (20 << 20)})
+        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (38 << 20)})
         fields = {f"f{n}": n + 0.5 for n in range(8)}
-        backlog = [{"ts": START - n * HOUR} | fields for n in reversed(range(400))]
-        for device in range(40):
+        end = int(time.time() * 1000) - 2 * HOUR
+        backlog = [{"ts": end - n * step} | fields for n in reversed(range(count))]
+        for device in range(devices):
             send(own, one_each(*backlog, topic=f"site/a/{device}"))
         send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
         until(lambda: "series_paused" in findings(own) and listed(own)["count"] == 16_001, limit=60)
