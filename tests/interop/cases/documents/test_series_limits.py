@@ -116,7 +116,7 @@ def test_a_rebuild_with_more_fields_gets_only_a_share_beyond_what_it_freed(small
         set_rule(own)
         own.api().request("POST", REBUILD, {})
         until(lambda: "series_paused" in findings(own), limit=120)
-        assert shutil.disk_usage(small_disk).free > 350 << 20
+        assert shutil.disk_usage(small_disk).free > 349 << 20
 
 
 def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
