@@ -48,10 +48,10 @@ const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
 const DOCUMENT_BYTES_FACTOR: usize = 4;
 
 /// How far a backfill without spare space may get ahead of retention.
-const GROWTH_BYTES_MAX: i64 = 2 << 20;
+const GROWTH_BYTES_MAX: i64 = 1 << 20;
 
 /// The same for new documents. It is more than a backfill can leave.
-const APPEND_GROWTH_BYTES_MAX: i64 = 3 << 20;
+const APPEND_GROWTH_BYTES_MAX: i64 = 2 << 20;
 
 /// What the rollups of a new document may take without counting towards that limit, unless it is part of
 /// a device's backlog.

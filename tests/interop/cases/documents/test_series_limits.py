@@ -116,7 +116,7 @@ def test_a_rebuild_with_more_fields_gets_only_a_share_beyond_what_it_freed(small
         set_rule(own)
         own.api().request("POST", REBUILD, {})
         until(lambda: "series_paused" in findings(own), limit=120)
-        assert shutil.disk_usage(small_disk).free > 349 << 20
+        assert shutil.disk_usage(small_disk).free > 350 << 20
 
 
 def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
@@ -129,7 +129,7 @@ def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
                 "series": True, "device_field": "id"}
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
         # Each device stays within its own share.
-        readings = [{"ts": START - n * 16 * HOUR, "id": "abcdefghij"[n % 10]} for n in range(500)]
+        readings = [{"ts": START - n * 16 * HOUR, "id": n % 20} for n in range(500)]
         batch = {"r": readings} | {f"f{n}": 0.5 for n in range(100)}
         ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
         until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
@@ -370,10 +370,12 @@ def test_small_transactions_keep_to_the_budget_too(small_disk, until):
         fields = {f"f{n}": n + 0.5 for n in range(500)}
         for number in range(2000):
             # Each device stays within its own share.
-            send(own, one_each({"ts": START - number * 4 * HOUR} | fields, topic=f"site/a/{number // 50}"))
+            send(own, one_each({"ts": START - number * 4 * HOUR} | fields, topic=f"site/a/{number // 8}"))
             until(lambda: listed(own)["count"] == number + 1, limit=60, pause=0.001)  # noqa: B023
             assert shutil.disk_usage(small_disk).free > limit
-            if number % 10 == 0 and "series_paused" in findings(own):
+            # The doctor's findings lag, and the collection is blocked if it keeps growing after the pause.
+            if "would fill the disk" in str(own.api().request("GET", f"{AT}/latest", field="f1").body):
+                until(lambda: "series_paused" in findings(own), limit=60)
                 return
         pytest.fail("the series did not pause")
 
