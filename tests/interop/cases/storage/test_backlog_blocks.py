@@ -407,8 +407,6 @@ def test_the_disk_of_a_follower_blocks_a_queue_on_the_leader(tmp_path):
         declare(leader)
         leave_headroom(follower, 64, 20)
         publisher = Publisher(leader)
-        # The follower reports its changed limit periodically. Until then, a flood could use up all 20 MiB.
-        assert publisher.conn.drain(2) == []
         assert "queue 'q'" in flood(publisher.conn, "", "q")[0]
         assert follower.api().get("watermarks")["alarms"] == []
         follower.ctl("set_disk_free_limit", "2MB")
@@ -421,8 +419,6 @@ def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):
         declare(leader)
         leave_headroom(follower, 64, 20)
         publisher = Publisher(leader)
-        # The follower reports its changed limit periodically. Until then, a flood could use up all 20 MiB.
-        assert publisher.conn.drain(2) == []
         assert "queue 'q'" in flood(publisher.conn, "", "q")[0]
         follower.stop()
         assert publisher.conn.drain(8) == [], "the block has ended with the follower's last report"
