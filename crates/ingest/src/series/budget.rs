@@ -26,8 +26,8 @@ const UPDATE_BYTES: u64 = 1024;
 /// The updates that a transaction may always make.
 const UPDATES_MIN: usize = 2000;
 
-/// The same for each new document that belongs to no backlog. Ordinary readings are then counted for as long as the disk alarm
-/// admits their messages.
+/// The same for each new document that belongs to no backlog. Ordinary readings are then counted for
+/// as long as the disk alarm admits their messages.
 const DOCUMENT_UPDATES_MIN: usize = 8;
 
 /// The spare space that a rebuild needs for the write-ahead log.

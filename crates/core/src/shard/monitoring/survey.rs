@@ -110,8 +110,8 @@ impl Shard {
         self.monitoring.update_flags();
     }
 
-    /// Has the larger collections blocked as soon as they grow, if all together take more than `bytes_min`
-    /// and more than the remaining disk space. Their sizes are known only once their writers report them.
+    /// From now on, the larger collections are blocked as soon as they grow, if all together exceed
+    /// `bytes_min` and the remaining disk space. Their sizes are known only once their writers report them.
     #[doc(hidden)]
     pub fn watch_large_collections(&mut self, bytes_min: u64) {
         self.monitoring.blocks.large_collection_bytes = Some(bytes_min);
