@@ -14,7 +14,6 @@ mod held;
 mod trim;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -24,6 +23,7 @@ use menzil_base::rate_limit::RateLimiter;
 use menzil_cluster::NodeId;
 use menzil_core::{Pressure, Weights};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::handoff_memory::HandoffMemory;
 use crate::storage::commit_log::CommitQuota;
@@ -137,7 +137,9 @@ pub struct Alarms {
     /// The blocked backlogs of the last review.
     pub(crate) known_weights: Mutex<Weights>,
     /// The last report of each other node that is near its limit.
-    pub(crate) replica_pressure: Arc<Mutex<BTreeMap<NodeId, ReplicaPressure>>>,
+    pub(crate) replica_pressure: Mutex<BTreeMap<NodeId, ReplicaPressure>>,
+    /// These are dropped when the other nodes have applied this node's next report.
+    pub(crate) report_waiters: Mutex<Vec<oneshot::Sender<()>>>,
     /// The number of snapshots that this node is sending.
     pub(crate) snapshot_count: AtomicU32,
     /// How many times publishers are charged for their journal records, to leave space for a snapshot.
@@ -172,7 +174,8 @@ impl Alarms {
             is_throttling: AtomicBool::new(false),
             pressure: Mutex::default(),
             known_weights: Mutex::default(),
-            replica_pressure: Arc::default(),
+            replica_pressure: Mutex::default(),
+            report_waiters: Mutex::default(),
             snapshot_count: AtomicU32::new(0),
             write_charge_factor: AtomicU64::new(0),
             usage: Mutex::default(),

@@ -4,6 +4,7 @@
 
 mod backlogs;
 mod body_cache;
+mod cause_file;
 pub(crate) mod journal;
 pub(crate) mod replica_pressure;
 mod snapshot_throttle;
@@ -18,6 +19,8 @@ use std::sync::atomic::Ordering;
 use menzil_base::log;
 
 pub(crate) use backlogs::block_abandoned;
+#[doc(hidden)]
+pub use replica_pressure::wait_until_reported;
 pub use subscribers::make_room_for_connection;
 
 use crate::driver::Node;

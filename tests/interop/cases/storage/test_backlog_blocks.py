@@ -273,18 +273,48 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
             until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
 
         flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
-        for _ in range(2):
+        causes = small_disk / "data" / "menzil.blocks"
+        for is_damaged in [False, False, True]:
+            until(causes.exists, "the file of blocked backlogs")
             node.stop()
+            if is_damaged:
+                causes.write_text("{")
             node.start()
             reason, count = flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
             assert "collection 'readings'" in reason
-        assert count * len(body) < 2 * MIB
+            assert count * len(body) < 2 * MIB if is_damaged else count == 0
         other = node.amqp(confirms=True)
         assert settled_publish(other, 1, "amq.topic", "small", body, PERSISTENT).name == "basic.ack"
         publisher = node.amqp(confirms=True)
         assert flood(publisher, "amq.topic", "t", body)[1] == 0
         put_rule(node, "readings", topic="t", max_documents=1)
         publisher.expect(0, "connection.unblocked")
+
+
+def test_a_queue_that_keeps_transactions_on_disk_stays_blocked_after_a_restart(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB"])) as node:
+        node.start()
+        node.api().put("queues/%2F/ring", {"durable": True, "arguments": {"x-max-length": 2}})
+        conn = node.amqp("audit")
+        conn.call(1, "tx.select")
+
+        def is_committed():
+            conn.publish(1, "", "audit", b"small", PERSISTENT)
+            conn.publish(1, "", "ring", BODY, PERSISTENT)
+            conn.send(1, "tx.commit")
+            return conn.read().name == "tx.commit-ok"
+
+        assert not all(is_committed() for _ in range(1000))
+        causes = small_disk / "data" / "menzil.blocks"
+        until(causes.exists, "the file of blocked backlogs")
+        node.stop()
+        node.start()
+        publisher = node.amqp(confirms=True)
+        assert flood(publisher, "", "audit") == ("low on disk: queue 'audit' is using up the space", 0)
+        node.api().delete("queues/%2F/audit/contents")
+        publisher.expect(0, "connection.unblocked")
+        until(lambda: not causes.exists(), "the removal of the file")
 
 
 def test_collections_that_are_large_only_together_get_no_new_share_at_a_restart(small_disk):  # noqa: F811

@@ -2,7 +2,7 @@
 
 use menzil_base::config::Watermark;
 use menzil_node::resources::alarms::Alarm;
-use menzil_node::resources::monitor::watermarks;
+use menzil_node::resources::monitor::{wait_until_reported, watermarks};
 
 use crate::http::prelude::*;
 
@@ -63,12 +63,15 @@ pub(crate) async fn set_watermarks(
     if let Some(memory) = body.memory_high_watermark {
         memory.check_of_memory().map_err(ApiError::bad_request)?;
     }
-    run_blocking(move || {
+    let task_node = Arc::clone(&node);
+    let reply = run_blocking(move || {
         if let Some(is_on) = body.disk_monitoring {
-            node.alarms.set_disk_monitoring(is_on);
+            task_node.alarms.set_disk_monitoring(is_on);
         }
-        watermarks::change(&node, body.memory_high_watermark, body.disk_free_limit);
+        watermarks::change(&task_node, body.memory_high_watermark, body.disk_free_limit);
         no_content()
     })
-    .await
+    .await;
+    wait_until_reported(&node).await;
+    reply
 }

@@ -60,6 +60,23 @@ impl CollectionShare {
         }
     }
 
+    /// Returns a share that counts all documents, which take `bytes`.
+    pub(super) fn with_all_documents(database_bytes: u64, bytes: u64) -> Self {
+        Self {
+            documents: Some(DocumentSize {
+                bytes,
+                bytes_min: bytes,
+            }),
+            counts_all_documents: true,
+            ..Self::new(database_bytes)
+        }
+    }
+
+    /// Returns the size that the writer last reported, or 0.
+    pub(super) fn document_bytes(&self) -> u64 {
+        self.documents.map_or(0, |documents| documents.bytes)
+    }
+
     pub(super) fn set_size(&mut self, size: CollectionSize) {
         let bytes = size.bytes + size.count * ENTRY_BYTES;
         // Blocking a collection that retention keeps level would save no space, and the block would

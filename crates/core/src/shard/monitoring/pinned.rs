@@ -20,6 +20,17 @@ pub(super) struct Pinned {
 }
 
 impl Pinned {
+    pub(super) fn new(bytes: u64, measurement: &Measurement) -> Self {
+        Self {
+            bytes,
+            removed_count: measurement.removed_count,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Deducts the part of the messages that have left, and returns the rest.
     pub(super) fn update(&mut self, measurement: &Measurement) -> u64 {
         let left_count = measurement.removed_count.saturating_sub(self.removed_count);
@@ -65,12 +76,9 @@ impl Blocks {
                 && let Some(tracked) = self.tracked.get_mut(&BacklogId::Queue(id))
             {
                 let measurement = Measurement::of(queues, id);
-                let pinned = tracked.pinned.get_or_insert_with(|| {
-                    Box::new(Pinned {
-                        bytes: 0,
-                        removed_count: measurement.removed_count,
-                    })
-                });
+                let pinned = tracked
+                    .pinned
+                    .get_or_insert_with(|| Box::new(Pinned::new(0, &measurement)));
                 pinned.bytes += (passing_bytes - bytes) / recipients.count_for(&measurement);
             }
         }

@@ -9,6 +9,7 @@ use super::backlog::{
 };
 use super::collection::CollectionSize;
 use super::excess::EXCESS_BYTES_MAX;
+use super::indirect::IndirectCause;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, SizedBacklog};
 use crate::queue::{Queue, QueueRole};
@@ -17,6 +18,8 @@ use crate::shard::{QUEUES_PER_SCAN, Shard};
 const BACKLOGS_PER_SLICE: usize = 250;
 /// The number of blocked backlogs that a review names.
 const NAMED_MAX: usize = 10;
+/// The number of indirect causes that a review lists.
+const INDIRECT_CAUSES_MAX: usize = 1000;
 /// From this number of blocks on, a review blocks no new queue that is nearly empty.
 const TINY_BLOCKS_MAX: usize = 1000;
 /// A reached quota can spare queues below this size.
@@ -48,6 +51,8 @@ pub struct BacklogReview {
     pub blocked_count: u64,
     /// The ten largest of them, in descending order. Groups of offline sessions come first.
     pub largest: Vec<BlockedBacklog>,
+    /// Those that a survey would not find after a restart.
+    pub indirect_causes: Vec<IndirectCause>,
 }
 
 /// The state of the virtual host limit `max-bytes`.
@@ -388,6 +393,13 @@ impl Shard {
         };
         review.blocked_count += 1;
         let tracked = self.monitoring.blocks.tracked.get(&block.cause);
+        if block.cause == id
+            && review.indirect_causes.len() < INDIRECT_CAUSES_MAX
+            && let Some(cause) =
+                tracked.and_then(|own| IndirectCause::of(&self.queues.by_id, id, own))
+        {
+            review.indirect_causes.push(cause);
+        }
         let bytes = tracked.map_or(block.bytes, |cause| cause.growth.bytes(block.resource));
         let largest = &mut review.largest;
         let is_group =

@@ -164,3 +164,30 @@ fn a_commit_waits_until_it_leaves_most_of_the_remaining_space() {
     assert_eq!(world.shard.unblock_count(), before + 1);
     assert!(!must_wait(&mut world, 16 << 20));
 }
+
+#[test]
+fn a_block_for_kept_transactions_is_restored_unless_the_queue_has_shrunk() {
+    let mut world = world_with(&["audit", "consumed"], LOW_DISK);
+    world.consume(key(1, 1), "consumed", "worker");
+    world.request(key(1, 1), Request::TxSelect);
+    for tag in 1..=20 {
+        world.publish("", "audit", "small");
+        feed(&mut world, "consumed", 1);
+        world.request(key(1, 1), Request::TxCommit);
+        world.ack(key(1, 1), tag);
+    }
+    let [cause] = review(&mut world).indirect_causes[..] else {
+        panic!("the queue 'audit' is not the only cause");
+    };
+    let restore = |world: &mut World| {
+        world.shard.set_pressure(Pressure::default());
+        assert!(blocked(world).is_empty());
+        world.shard.set_pressure(LOW_DISK);
+        world.shard.restore_block(cause);
+        blocked(world)
+    };
+    assert_eq!(restore(&mut world), ["queue 'audit'"]);
+    take(&mut world, "audit", 10);
+    assert!(blocked(&mut world).is_empty());
+    assert!(restore(&mut world).is_empty());
+}

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
-    BacklogName, BacklogReview, BlockedBacklog, CollectionSize, Pressure, QUEUES_PER_SCAN,
-    QuotaUsage, Shard, Survey, Weights,
+    BacklogName, BacklogReview, BlockedBacklog, CollectionSize, IndirectCause, Pressure,
+    QUEUES_PER_SCAN, QuotaUsage, Shard, Survey, Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -27,6 +27,7 @@ pub struct BlockReport {
     /// The largest blocked backlogs, in descending order.
     pub largest: Vec<BlockedBacklog>,
     pub quota: Option<QuotaUsage>,
+    pub(crate) indirect_causes: Vec<IndirectCause>,
 }
 
 impl BlockState {
@@ -110,6 +111,7 @@ impl ShardDriver {
         let mut report = self.blocks.report.lock();
         report.blocked_count = review.blocked_count;
         report.largest = review.largest;
+        report.indirect_causes = review.indirect_causes;
         slice_count
     }
 
@@ -139,6 +141,11 @@ impl ShardDriver {
 
     pub(crate) fn block_backlog(&self, queue: QueueId, survey: Survey) {
         self.change_blocks(|shard| shard.block_backlog(queue, survey));
+    }
+
+    /// See [`Shard::restore_block`].
+    pub(crate) fn restore_block(&self, cause: IndirectCause) {
+        self.change_blocks(|shard| shard.restore_block(cause));
     }
 
     /// See [`Shard::watch_large_collections`].

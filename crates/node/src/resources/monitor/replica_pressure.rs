@@ -5,6 +5,7 @@
 //! as long as they are a majority. Memory is reported only once backlogs can be blocked for it,
 //! because most of it is usually taken by the node's own clients.
 
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use menzil_cluster::NodeId;
 use menzil_core::{Pressure, Stage};
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::snapshot_throttle::SnapshotThrottle;
@@ -24,6 +26,8 @@ const SERVICE: &str = "replica-pressure";
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A report applies for this time, so the pressure ends when the reports do.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// How long a change of the watermarks waits for the other nodes.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The last report of a node that is down applies for this time. Otherwise the backlog could grow
 /// during its restart until it cannot catch up.
 const ABSENCE_MAX: Duration = Duration::from_mins(15);
@@ -88,24 +92,53 @@ pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
     pressure
 }
 
+/// Whether the disk of this node, or of any other, is near its limit.
+pub(super) fn is_any_disk_near_limit(node: &Node) -> bool {
+    let own = node.alarms.pressure.lock().disk;
+    let reports = node.alarms.replica_pressure.lock();
+    let others = reports.values().map(|replica| replica.pressure.disk);
+    others.fold(own, Stage::min) != Stage::Normal
+}
+
+/// Tells a shard the pressure on this node and on its other replicas, and returns it.
+pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
+    let own = *node.alarms.pressure.lock();
+    let others = of_shard(node, shard);
+    let pressure = Pressure {
+        disk: own.disk.min(others.disk),
+        memory: own.memory.min(others.memory),
+    };
+    if pressure.is_near_limit() || shard.needs_backlog_review() {
+        shard.set_pressure(pressure);
+    }
+    pressure
+}
+
+/// Blocks the thread.
+pub(super) fn apply_to_all_shards(node: &Node) {
+    for shard in node.shards.all() {
+        apply_pressure(node, &shard);
+    }
+}
+
 /// Sends and receives reports until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    let reports = Arc::clone(&node.alarms.replica_pressure);
-    cluster.peers.answer(SERVICE, move |from, report: Report| {
-        let replica = ReplicaPressure {
-            pressure: Pressure {
-                disk: report.disk.into(),
-                memory: report.memory.into(),
-            },
-            write_charge_factor: report.write_charge_factor,
-            received_at: Instant::now(),
-            renewed_at: Instant::now(),
-        };
-        reports.lock().insert(from, replica);
-        std::future::ready(())
+    let weak_node = Arc::downgrade(&node);
+    cluster.peers.answer(SERVICE, move |from, report| {
+        let changed = weak_node
+            .upgrade()
+            .filter(|node| record_report(node, from, &report));
+        async move {
+            // A flood can use much space before the next check.
+            if let Some(node) = changed {
+                let task = tokio::task::spawn_blocking(move || apply_to_all_shards(&node));
+                // A panic has been logged, and the next check applies the report too.
+                task.await.ok();
+            }
+        }
     });
 
     // Each report is a task that ends within its lifetime, so that a slow node delays no other.
@@ -114,6 +147,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
     let mut reports_memory = false;
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
+        let waiters = std::mem::take(&mut *node.alarms.report_waiters.lock());
         let mut pressure = *node.alarms.pressure.lock();
         let is_sending = node.alarms.snapshot_count.load(Ordering::Relaxed) > 0;
         let write_charge_factor = throttle.update(
@@ -141,10 +175,38 @@ pub(crate) async fn watch(node: Arc<Node>) {
                 memory: pressure.memory.into(),
                 write_charge_factor,
             };
-            sending.spawn(send(Arc::clone(&node), report));
+            sending.spawn(send(Arc::clone(&node), report, waiters));
         }
     }
     sending.shutdown().await;
+}
+
+/// Waits until the other nodes have applied this node's latest reading, or have had time for that.
+pub async fn wait_until_reported(node: &Node) {
+    if node.cluster.is_none() {
+        return;
+    }
+    let (waiter, reported) = oneshot::channel();
+    node.alarms.report_waiters.lock().push(waiter);
+    // A node that is slow gets a later report.
+    tokio::time::timeout(CHANGE_WAIT_MAX, reported).await.ok();
+}
+
+/// Returns whether the sender has entered another stage.
+fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
+    let pressure = Pressure {
+        disk: report.disk.into(),
+        memory: report.memory.into(),
+    };
+    let replica = ReplicaPressure {
+        pressure,
+        write_charge_factor: report.write_charge_factor,
+        received_at: Instant::now(),
+        renewed_at: Instant::now(),
+    };
+    let stages = |pressure: Pressure| [pressure.disk, pressure.memory].map(|it| discriminant(&it));
+    let previous = node.alarms.replica_pressure.lock().insert(from, replica);
+    previous.is_none_or(|previous| stages(previous.pressure) != stages(pressure))
 }
 
 /// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
@@ -166,7 +228,7 @@ fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
         .store(factor, Ordering::Relaxed);
 }
 
-async fn send(node: Arc<Node>, report: Report) {
+async fn send(node: Arc<Node>, report: Report, _waiters: Vec<oneshot::Sender<()>>) {
     if let Some(cluster) = &node.cluster {
         let nodes = cluster.view().live_nodes.clone();
         cluster

@@ -14,7 +14,8 @@ use menzil_base::host::resources;
 use menzil_base::log;
 use menzil_core::{Pressure, Stage};
 
-use super::backlogs::{BacklogMonitor, apply_pressure, arriving_bytes};
+use super::backlogs::{BacklogMonitor, arriving_bytes};
+use super::replica_pressure;
 use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
@@ -180,7 +181,7 @@ pub struct DiskHeadroom {
 
 /// Returns the headroom of the shard's fullest replica, if that is near its limit.
 pub fn disk_headroom(node: &Node, shard: &ShardDriver) -> Option<DiskHeadroom> {
-    let replica_stage = super::replica_pressure::of_shard(node, shard).disk;
+    let replica_stage = replica_pressure::of_shard(node, shard).disk;
     let limit = node.alarms.usage().disk_free_limit;
     if limit == 0 || node.alarms.pressure.lock().disk.min(replica_stage) == Stage::Normal {
         return None;
@@ -341,7 +342,7 @@ const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 /// This needs its own thread. A task would wait for a turn of every flooding connection, and in
 /// that time they can fill a small disk.
 pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
-    let mut backlogs = BacklogMonitor::default();
+    let mut backlogs = BacklogMonitor::new(node);
     while stop.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         check_now(node);
         backlogs.check(node);
@@ -385,9 +386,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
 /// Takes a reading and adjusts the limits that depend on it. Blocks the thread.
 pub(crate) fn adjust_limits(node: &Node) {
     check_now(node);
-    for shard in node.shards.all() {
-        apply_pressure(node, &shard);
-    }
+    replica_pressure::apply_to_all_shards(node);
     adjust_memory_limits(node);
 }
 

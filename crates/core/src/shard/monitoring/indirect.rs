@@ -1,0 +1,77 @@
+//! Blocks for disk space that a backlog's messages do not show: the documents of a collection, and
+//! the transactions that a queue keeps (ADR 0022).
+//!
+//! A survey cannot find such a backlog, so the node remembers it across a restart. Otherwise each
+//! restart would give it another share of the remaining space.
+
+use menzil_model::QueueId;
+
+use super::backlog::{BacklogId, Measurement};
+use super::blocks::TrackedBacklog;
+use super::collection::CollectionShare;
+use super::pinned::Pinned;
+use super::pressure::Resource;
+use crate::queue::QueueTable;
+use crate::shard::Shard;
+
+/// A backlog that is blocked for disk space outside its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndirectCause {
+    /// The backlog.
+    pub queue: QueueId,
+    /// The number of its messages.
+    pub message_count: u64,
+    /// The size of its documents, or of the other messages in its transactions.
+    pub bytes: u64,
+}
+
+impl IndirectCause {
+    pub(super) fn of(queues: &QueueTable, id: BacklogId, tracked: &TrackedBacklog) -> Option<Self> {
+        let (BacklogId::Queue(queue), Some(block)) = (id, &tracked.block) else {
+            return None;
+        };
+        if block.resource != Resource::Disk {
+            return None;
+        }
+        let bytes = match &tracked.collection {
+            Some(share) => share.document_bytes(),
+            None => tracked.pinned.as_ref()?.bytes(),
+        };
+        Some(Self {
+            queue,
+            message_count: Measurement::of(queues, queue).message_count,
+            bytes,
+        })
+    }
+}
+
+impl Shard {
+    /// Blocks a backlog as before a restart, unless it has lost enough messages to resume.
+    #[doc(hidden)]
+    pub fn restore_block(&mut self, cause: IndirectCause) {
+        let queues = &self.queues.by_id;
+        let blocks = &mut self.monitoring.blocks;
+        let measurement = Measurement::of(queues, cause.queue);
+        let is_collection = cause.queue.is_backlog();
+        if !is_collection && measurement.message_count <= cause.message_count / 8 * 7 {
+            return;
+        }
+        let id = BacklogId::Queue(cause.queue);
+        let mut tracked = TrackedBacklog::new(&measurement);
+        if is_collection {
+            let share = CollectionShare::with_all_documents(blocks.database_bytes, cause.bytes);
+            tracked.collection = Some(Box::new(share));
+        } else {
+            tracked.pinned = Some(Box::new(Pinned::new(cause.bytes, &measurement)));
+        }
+        tracked.update(measurement, blocks.database_bytes);
+        // That space was in use before, so it does not reduce the share of the next cause.
+        tracked.growth.reset_taken_bytes(Resource::Disk);
+        if !blocks.tracked.contains_key(&id) && tracked.block_for(queues, id, Resource::Disk, false)
+        {
+            blocks.tracked.insert(id, tracked);
+            blocks.blocked_count += 1;
+        }
+        self.monitoring.update_flags();
+    }
+}
