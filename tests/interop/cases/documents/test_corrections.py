@@ -190,7 +190,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
                         (DELETE, {"topic": "#", "form": 1}), (DELETE, {"filter": []}), (DELETE, {"to": "soon"}),
                         (DELETE, {"filter": {}}), (DELETE, {"from": "20270103"}), (DELETE, {"from": 2027}),
                         (DELETE, {"to": "20270103120000"}), (DELETE, {"from": " 20270103"}),
-                        (DELETE, {"to": 365 * DAY}),
+                        (DELETE, {"to": 365 * DAY}), (DELETE, {"filter": {"$and": [{}]}}),
+                        (DELETE, {"filter": {"$or": [{"temp": 2}, {}]}}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
                         (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
                         (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:

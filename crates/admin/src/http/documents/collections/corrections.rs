@@ -236,7 +236,12 @@ impl Target {
     /// Converts a request's body. The route table has refused the option that does not apply.
     fn selection(&self, body: &CorrectionSelection) -> Result<Selection, ApiError> {
         let has_names = body.topic.is_some() || body.field.is_some();
-        let has_filter = body.filter.as_deref().is_some_and(has_conditions);
+        // An invalid filter is refused when it is used.
+        let filter: Option<Value> = body
+            .filter
+            .as_ref()
+            .and_then(|filter| serde_json::from_str(filter.get()).ok());
+        let has_filter = body.filter.is_some() && !filter.as_ref().is_some_and(is_unconditional);
         if !has_names && !has_filter && body.from.is_none() && body.to.is_none() {
             return Err(ApiError::bad_request(
                 "the request has no condition, such as topic, from or to; to delete everything, use the topic \"#\"",
@@ -245,11 +250,8 @@ impl Target {
         let clock = &self.collections.request.node.clock;
         let now_ms = clock.to_calendar_ms(clock.now_ms()).cast_signed();
         let rules = self.rules();
-        // An invalid filter is refused when it is used.
-        if let Some(filter) = &body.filter
-            && let Ok(filter) = serde_json::from_str(filter.get())
-        {
-            check_filter_times(&filter, None, &rules)?;
+        if let Some(filter) = &filter {
+            check_filter_times(filter, None, &rules)?;
         }
         let time = |key: &str, value: Option<&Value>| {
             value
@@ -373,10 +375,16 @@ impl Target {
     }
 }
 
-fn has_conditions(filter: &RawValue) -> bool {
-    !filter
-        .get()
-        .split_whitespace()
-        .flat_map(str::chars)
-        .eq(['{', '}'])
+/// Whether a filter matches every document because it, or a part that decides it, is empty.
+fn is_unconditional(filter: &Value) -> bool {
+    let Value::Object(clauses) = filter else {
+        return false;
+    };
+    clauses
+        .iter()
+        .all(|(key, operand)| match (key.as_str(), operand) {
+            ("$and", Value::Array(parts)) => parts.iter().all(is_unconditional),
+            ("$or", Value::Array(parts)) => parts.iter().any(is_unconditional),
+            _ => false,
+        })
 }
