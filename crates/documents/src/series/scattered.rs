@@ -9,7 +9,7 @@
 //! the readings of a clock that is wrong but runs steadily.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use serde::Deserialize;
@@ -52,6 +52,7 @@ const FREE_READINGS_PER_DAY: usize = 20_000;
 const READING_BYTES: u64 = 256;
 
 const CLOCKS_MAX: usize = 100_000;
+const SEEN_MAX: usize = 200_000;
 
 /// The number of devices that the state names.
 const NAMED_DEVICES_MAX: usize = 5;
@@ -63,6 +64,8 @@ const KEY: &str = r#""_scattered_time":"#;
 pub struct Clocks {
     hasher: RandomState,
     by_device: HashMap<u64, Clock>,
+    /// The hashes of the device, the quarter hour and the fields of recent documents.
+    seen: HashSet<u64>,
     broken_count: usize,
     /// The day of the last arrival, and the free readings that were used on it.
     day: u64,
@@ -74,10 +77,20 @@ struct Clock {
     times: [i64; 2],
     /// When the last reading arrived.
     arrival: i64,
+    /// How the first reading of the last quarter hour followed the previous one.
+    step: Step,
     was_marked: bool,
     jumps: u8,
     free_readings: usize,
     used_share_bytes: u64,
+}
+
+/// The readings of a document.
+#[derive(Clone, Copy, Default)]
+struct Fields {
+    count: usize,
+    /// The sum of the hashes of their names.
+    hash: u64,
 }
 
 /// The disk space for the rollups of late readings.
@@ -91,7 +104,7 @@ pub struct RollupSpace {
 }
 
 /// How a reading follows the previous one of its device.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
     /// It needs the same rollups.
     SameQuarterHour,
@@ -122,17 +135,21 @@ impl Clocks {
             if offset <= WIDE_OFFSET_MS_MIN {
                 continue;
             }
-            let mut count = 0;
-            readings::visit(row, state, &mut path, &mut |_, _| count += 1);
+            let mut fields = Fields::default();
+            readings::visit(row, state, &mut path, &mut |name, _| {
+                fields.count += 1;
+                fields.hash = fields.hash.wrapping_add(self.hasher.hash_one(name));
+            });
+            let count = fields.count;
             let device = self.hasher.hash_one(readings::topic(row, state));
             let is_examined = count >= WIDE_READINGS_MIN || (count > 0 && offset > OFFSET_MS_MIN);
             if is_examined {
-                if self.must_mark(device, [time, arrival], count, space) {
+                if self.must_mark(device, [time, arrival], fields, space) {
                     marked.push(position);
                 }
             } else if count > 0 && space.bytes == 0 {
                 // Such a backlog is never marked, but those of many devices must pause the series.
-                let step = self.advance(device, time, arrival);
+                let step = self.step(device, [time, arrival], fields);
                 space.backlog_documents += usize::from(step == Step::Backlog);
             }
         }
@@ -146,16 +163,17 @@ impl Clocks {
         ids
     }
 
-    /// Decides on a document of `count` readings, given its time and its arrival.
+    /// Decides on a document, given its time and its arrival.
     fn must_mark(
         &mut self,
         device: u64,
         [time, arrival]: [i64; 2],
-        count: usize,
+        fields: Fields,
         space: &mut RollupSpace,
     ) -> bool {
+        let count = fields.count;
         let bytes = count as u64 * READING_BYTES;
-        let step = self.advance(device, time, arrival);
+        let step = self.step(device, [time, arrival], fields);
         let fits = bytes <= space.bytes;
         let day = arrival.cast_unsigned() / DAY_MS;
         let is_free =
@@ -180,6 +198,24 @@ impl Clocks {
             Step::Scattered => !is_free,
         };
         clock.was_marked
+    }
+
+    /// A document with other fields needs rollups of its own, so it takes the same step as the first one
+    /// of its quarter hour.
+    fn step(&mut self, device: u64, [time, arrival]: [i64; 2], fields: Fields) -> Step {
+        if self.seen.len() >= SEEN_MAX {
+            self.seen.clear();
+        }
+        let key = (device, time.div_euclid(QUARTER_HOUR_MS), fields.hash);
+        let has_new_fields = self.seen.insert(self.hasher.hash_one(key));
+        let step = self.advance(device, time, arrival);
+        let Some(clock) = self.by_device.get_mut(&device) else {
+            return step;
+        };
+        if step != Step::SameQuarterHour {
+            clock.step = step;
+        }
+        if has_new_fields { clock.step } else { step }
     }
 
     fn advance(&mut self, device: u64, time: i64, arrival: i64) -> Step {
@@ -237,6 +273,7 @@ impl Clocks {
         let clock = Clock {
             times: [time; 2],
             arrival,
+            step: Step::Backlog,
             was_marked: false,
             jumps: 0,
             free_readings: 0,
@@ -308,7 +345,11 @@ mod tests {
     const NOW: i64 = 10_000 * DAY;
 
     /// The readings of a document that gets none free.
-    const WIDE: usize = FREE_READINGS_PER_DEVICE + 1;
+    const WIDE: Fields = Fields {
+        count: FREE_READINGS_PER_DEVICE + 1,
+        hash: 0,
+    };
+    const NARROW: Fields = Fields { count: 1, hash: 0 };
 
     fn no_space(share_bytes: u64) -> RollupSpace {
         RollupSpace {
@@ -382,11 +423,26 @@ mod tests {
         let mut count_unmarked = |device| {
             let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);
             times
-                .filter(|time| !clocks.must_mark(device, [*time, NOW], 1, &mut space))
+                .filter(|time| !clocks.must_mark(device, [*time, NOW], NARROW, &mut space))
                 .count()
         };
         assert_eq!([count_unmarked(0), count_unmarked(1)], [150, 50]);
         assert_eq!(space.backlog_documents, 100);
+    }
+
+    #[test]
+    fn each_set_of_fields_in_a_quarter_hour_takes_a_part_of_the_share_once() {
+        let mut clocks = Clocks::default();
+        let mut space = no_space(50 * READING_BYTES);
+        let mut unmarked_count = 0;
+        for number in 0..1000 {
+            let time = NOW - 30 * DAY + number * QUARTER_HOUR_MS / 3;
+            for hash in 0..10 {
+                let fields = Fields { count: 1, hash };
+                unmarked_count += u32::from(!clocks.must_mark(0, [time, NOW], fields, &mut space));
+            }
+        }
+        assert_eq!(unmarked_count, 150);
     }
 
     #[test]
