@@ -101,6 +101,7 @@ fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Findi
     let progress = &stuck.progress;
     let connection = views::connection(host.node, consumer.channel.connection)?;
     let client = connection.client_name();
+    let is_link = client.as_deref().is_some_and(is_name_of_link);
     let client = quoted(client.unwrap_or_else(|| connection.handle.peer.to_string()));
     let queue = quoted(&consumer.queue);
     let time = format_duration(stuck.seconds);
@@ -135,6 +136,10 @@ fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Findi
         "Its connection is blocked, so its acknowledgements wait behind its publishes. Follow the \
          finding about the block, and let the application publish on a separate connection."
             .to_owned()
+    } else if is_link {
+        "A link acknowledges a message only once its destination has confirmed it. On the broker of \
+         that destination, look for an alarm or a blocked backlog."
+            .to_owned()
     } else {
         format!(
             "Check whether the application hangs or omits acknowledgements.{batch_advice} {}",
@@ -145,6 +150,11 @@ fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Findi
         connection: Some(connection.name()),
         ..Finding::for_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
     })
+}
+
+/// Whether a connection has the name that Menzil or RabbitMQ gives to those of a link.
+fn is_name_of_link(name: &str) -> bool {
+    name.starts_with("Shovel ") || name.starts_with("Federation link ")
 }
 
 /// Describes a consumer that gets no deliveries because memory is short.
