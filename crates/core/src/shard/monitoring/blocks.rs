@@ -96,6 +96,8 @@ pub(super) struct Block {
     pub(super) cause: BacklogId,
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
+    /// Its size at the last review, which follows a reading of the resource.
+    pub(super) reviewed_bytes: u64,
     pub(super) was_at_limit: bool,
     /// The largest [`Weights::joint_bytes`] during the block.
     joint_bytes_max: u64,
@@ -211,6 +213,7 @@ impl TrackedBacklog {
                 resource,
                 cause: id,
                 bytes: self.growth.bytes(resource),
+                reviewed_bytes: self.growth.bytes(resource),
                 was_at_limit: self.growth.is_at_limit,
                 joint_bytes_max: 0,
                 first_stage: None,
@@ -266,18 +269,18 @@ impl Blocks {
     pub(super) fn own_excess(&self, id: BacklogId) -> Option<Excess> {
         let tracked = self.tracked.get(&id)?;
         let block = tracked.block.as_deref()?;
-        let bytes = tracked
-            .growth
-            .bytes(block.resource)
-            .saturating_sub(block.bytes);
+        let size_bytes = tracked.growth.bytes(block.resource);
+        let sharing_count = tracked.growth.sharing_count(block.resource);
+        // The last reading does not include what the backlog has taken since.
+        let unread_bytes = size_bytes.saturating_sub(block.reviewed_bytes) / sharing_count;
         let count = self
             .known
             .taken_count(block.resource)
             .max(self.blocked_count as u64);
         Some(Excess::of_backlog(
-            bytes,
-            *self.pressure.get(block.resource),
-            count / tracked.growth.sharing_count(block.resource),
+            size_bytes.saturating_sub(block.bytes),
+            self.pressure.get(block.resource).after_using(unread_bytes),
+            count / sharing_count,
         ))
     }
 
@@ -428,6 +431,7 @@ impl Blocks {
             && (is_exhausted || tracked.forwarded_bytes > IGNORED_GROWTH_BYTES)
         {
             block.bytes = tracked.growth.bytes(block.resource);
+            block.reviewed_bytes = block.bytes;
             tracked.block = Some(Box::new(block));
             self.blocked_count += 1;
         }

@@ -47,6 +47,12 @@ impl PublishBlock {
         self.exemption < Exemption::Nobody
     }
 
+    /// Whether any will is accepted. This ends before the last exemption, because a will is stored
+    /// twice: with its session, and when it is published.
+    pub(crate) fn exempts_wills(&self) -> bool {
+        self.exemption < Exemption::Draining
+    }
+
     /// Whether consuming from this queue helps to end the block.
     pub(crate) fn is_caused_by(&self, queue: QueueId) -> bool {
         self.is_quota || self.cause == Some(BacklogId::Queue(queue))

@@ -73,6 +73,16 @@ impl Stage {
     pub(super) fn blocks_weight(self, weight: u64) -> bool {
         matches!(self, Self::Blocking { headroom_bytes } if weight > 0 && weight >= headroom_bytes)
     }
+
+    /// Returns the same stage with less headroom.
+    pub(super) fn after_using(self, bytes: u64) -> Self {
+        match self {
+            Self::Blocking { headroom_bytes } => Self::Blocking {
+                headroom_bytes: headroom_bytes.saturating_sub(bytes),
+            },
+            Self::Throttling | Self::Normal => self,
+        }
+    }
 }
 
 /// The stage of each resource.

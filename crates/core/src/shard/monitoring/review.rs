@@ -307,6 +307,11 @@ impl Shard {
 
     fn review_block(&mut self, id: BacklogId, measurement: &Measurement) {
         let blocks = &mut self.monitoring.blocks;
+        if let Some(tracked) = blocks.tracked.get_mut(&id)
+            && let Some(block) = &mut tracked.block
+        {
+            block.reviewed_bytes = tracked.growth.bytes(block.resource);
+        }
         if let Some(excess) = blocks.excess(id)
             && let Some(tracked) = blocks.tracked.get_mut(&id)
             && let Some(block) = &mut tracked.block

@@ -83,7 +83,7 @@ impl Shard {
     }
 
     /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted for a block that
-    /// nothing passes any longer. Only the client of the blocked session may have a large one.
+    /// only its consumers may pass. Only the client of the blocked session may have a large one.
     pub(super) fn has_blocked_will(
         &mut self,
         connection: ConnectionId,
@@ -97,7 +97,7 @@ impl Shard {
             let of_retained = self.block_of_retained().or_else(|| self.block_of_quota());
             block = PublishBlock::stricter(block, of_retained);
         }
-        let Some(block) = block.filter(|block| !block.has_exemptions()) else {
+        let Some(block) = block.filter(|block| !block.exempts_wills()) else {
             return false;
         };
         let small_count = will.message.total_bytes().div_ceil(SMALL_WILL_BYTES);
