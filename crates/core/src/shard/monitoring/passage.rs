@@ -47,10 +47,10 @@ impl PublishBlock {
         self.exemption < Exemption::Nobody
     }
 
-    /// Whether any will is accepted. This ends before the last exemption, because a will is stored
-    /// twice: with its session, and when it is published.
-    pub(crate) fn exempts_wills(&self) -> bool {
-        self.exemption < Exemption::Draining
+    /// Large wills have only the first exemption, because a will takes several times its size: it is
+    /// stored with its session and when it is published, and copied when those segments are freed.
+    pub(crate) fn exempts_will(&self, is_small: bool) -> bool {
+        self.exemption == Exemption::Consuming || (is_small && self.has_exemptions())
     }
 
     /// Whether consuming from this queue helps to end the block.

@@ -82,8 +82,8 @@ impl Shard {
         self.find_recipient_block(message, queues.copied(), &recipients.sessions)
     }
 
-    /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted for a block that
-    /// only its consumers may pass. Only the client of the blocked session may have a large one.
+    /// Whether a CONNECT must be refused. A will cannot wait, so few are accepted once the block
+    /// no longer exempts them. Only the client of the blocked session may have a large one.
     pub(super) fn has_blocked_will(
         &mut self,
         connection: ConnectionId,
@@ -97,11 +97,11 @@ impl Shard {
             let of_retained = self.block_of_retained().or_else(|| self.block_of_quota());
             block = PublishBlock::stricter(block, of_retained);
         }
-        let Some(block) = block.filter(|block| !block.exempts_wills()) else {
-            return false;
-        };
         let small_count = will.message.total_bytes().div_ceil(SMALL_WILL_BYTES);
         let is_small = small_count <= 1;
+        let Some(block) = block.filter(|block| !block.exempts_will(is_small)) else {
+            return false;
+        };
         let drained = self
             .sessions
             .queue_of_client(&self.queues, &open.client_id)

@@ -90,7 +90,8 @@ fn the_consumers_of_blocked_backlogs_share_two_thirds_of_the_headroom() {
     let disk = Stage::Blocking {
         headroom_bytes: 90 << 20,
     };
-    for (names, excess_mib) in [(&["a"][..], 48 + 2), (&["a", "b", "c"][..], 20 + 1)] {
+    // The excess reduces the headroom, also before the next reading: 36 is two thirds of 90 - 36.
+    for (names, excess_mib) in [(&["a"][..], 36 + 2), (&["a", "b", "c"][..], 16 + 1)] {
         let mut world = world_with(names, Pressure { disk, ..LOW_DISK });
         for name in names {
             feed_until_held(&mut world, name);
