@@ -30,7 +30,8 @@ const WAITING_MESSAGE: &str = "its backlog does not fit on the disk: add disk sp
 pub(super) struct SpaceShare {
     /// What the writer has added to the file without headroom, less what retention has deleted.
     growth_bytes: Option<i64>,
-    /// How much larger than estimated its batches were. The rest of the backlog may be, too.
+    /// The estimated size of its batches, and how much larger they were.
+    estimated_bytes: u64,
     excess_bytes: u64,
     /// The batch that did not fit.
     waiting: Option<Demand>,
@@ -75,13 +76,24 @@ impl SpaceShare {
             bytes,
             documents: batch.rows.len() as u64,
             last_received_at: batch.rows.last().map_or(0, |row| row.received_at),
-            left_bytes: (projected_bytes + self.excess_bytes).min(headroom.reserved_bytes),
+            left_bytes: self
+                .with_excess(projected_bytes)
+                .min(headroom.reserved_bytes),
         };
         let fits = self.decide(target, demand, headroom.bytes.saturating_sub(other_bytes))?;
         if fits {
+            self.estimated_bytes += bytes - batch.excess_bytes();
             self.excess_bytes += batch.excess_bytes();
         }
         Ok(fits.then_some(claim))
+    }
+
+    /// The rest of a backlog may exceed its estimate in the same proportion as the earlier batches did, but
+    /// not by more than they did.
+    fn with_excess(&self, projected_bytes: u64) -> u64 {
+        let proportional_bytes =
+            projected_bytes.saturating_mul(self.excess_bytes) / self.estimated_bytes.max(1);
+        projected_bytes + proportional_bytes.min(self.excess_bytes)
     }
 
     /// Whether a batch still does not fit, so that there is no need to read it again.
@@ -166,27 +178,36 @@ impl Drop for Claim<'_> {
 /// Near the disk limit, tells the shard the size of the collection, so that it is blamed for its own
 /// documents and not for those of the others in its file.
 pub(super) fn report_size(target: &Target<'_>, was_trimmed: bool) {
-    // After an error, the previous size applies until the next trim.
-    if headroom(target).is_some()
-        && let Ok(collections) = target.sink.collections()
-        && let Some(own) = collections
-            .iter()
-            .find(|own| own.name == target.backlog.collection)
-    {
-        let in_file: SizeTotal = collections.iter().map(|stored| stored.bytes).collect();
-        let mut joint_bytes = own.bytes;
-        if let Some(file_bytes) = in_file.sum_if_larger(own.bytes) {
-            let files = *target.ingest.file_sizes.lock();
-            joint_bytes = files.sum_if_larger(file_bytes).unwrap_or(0).max(file_bytes);
-        }
-        let size = CollectionSize {
-            count: own.count,
-            bytes: own.bytes,
-            joint_bytes,
-            was_trimmed,
-        };
-        target.shard.set_collection_size(target.backlog.id, size);
+    // A block that the shard has restored needs the size too, also if it is no longer on this disk.
+    if headroom(target).is_none() && !target.shard.has_blocks() {
+        return;
     }
+    let collections = if target.ingest.store.is_sqlite() {
+        target.sink.collections()
+    } else {
+        Ok(Vec::new())
+    };
+    // After an error, the previous size applies until the next trim.
+    let Ok(collections) = collections else {
+        return;
+    };
+    let own = collections
+        .iter()
+        .find(|own| own.name == target.backlog.collection);
+    let (count, bytes) = own.map_or((0, 0), |own| (own.count, own.bytes));
+    let in_file: SizeTotal = collections.iter().map(|stored| stored.bytes).collect();
+    let mut joint_bytes = bytes;
+    if let Some(file_bytes) = in_file.sum_if_larger(bytes) {
+        let files = *target.ingest.file_sizes.lock();
+        joint_bytes = files.sum_if_larger(file_bytes).unwrap_or(0).max(file_bytes);
+    }
+    let size = CollectionSize {
+        count,
+        bytes,
+        joint_bytes,
+        was_trimmed,
+    };
+    target.shard.set_collection_size(target.backlog.id, size);
 }
 
 /// The sum of the sizes of collections or files, without those that are nearly empty.

@@ -21,6 +21,7 @@ use menzil_model::{Fact, Name};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use entries::StoredBlock;
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub use expression::Expression;
 pub(crate) use store::CatalogStore;
@@ -77,6 +78,8 @@ pub struct Catalog {
     pub open_alerts: Section<2, String>,
     /// The silences of alerts, keyed by virtual host, which may be empty, and by such a digest.
     pub silences: Section<2, Value>,
+    /// The backlogs of each virtual host that are blocked for disk space outside their messages.
+    pub(crate) blocked_backlogs: Section<1, Vec<StoredBlock>>,
 }
 
 impl Catalog {
@@ -211,7 +214,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 25] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 26] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.deleted_default_users),
@@ -238,6 +241,7 @@ impl Catalog {
             ("alert", &mut self.alerts),
             ("open-alert", &mut self.open_alerts),
             ("silence", &mut self.silences),
+            ("blocked-backlogs", &mut self.blocked_backlogs),
         ]
     }
 }

@@ -4,11 +4,11 @@
 
 mod backlogs;
 mod body_cache;
-mod cause_file;
 pub(crate) mod journal;
 pub(crate) mod replica_pressure;
 mod snapshot_throttle;
 mod stages;
+pub(crate) mod stored_blocks;
 mod subscribers;
 mod unacked;
 mod uncommitted;

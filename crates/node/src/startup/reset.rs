@@ -104,6 +104,7 @@ fn clear(catalog: &mut Catalog) {
     catalog.global_parameters.remove_where(|_| true);
     catalog.ingest_rules.remove_where(|_| true);
     catalog.silences.remove_where(|_| true);
+    catalog.blocked_backlogs.remove_where(|_| true);
     catalog.audit.cursors.remove_where(|_| true);
     catalog.pending_import.remove_where(|_| true);
 }

@@ -58,6 +58,14 @@ def findings(node, kind):
     return [one for one in node.api().get("doctor")["findings"] if one["kind"] == kind]
 
 
+def has_stored_block(node):
+    for path in node.data.iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if path.name.startswith(("segment-", "checkpoint-")) and b"blocked-backlogs" in path.read_bytes():
+                return True
+    return False
+
+
 def test_a_high_limit_throttles_only_when_it_is_close(node):
     leave_headroom(node, 73_000, 1024)
     assert node.metrics()["menzil_watermark_near"] == 0
@@ -273,16 +281,12 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
             until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
 
         flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
-        causes = small_disk / "data" / "menzil.blocks"
-        for is_damaged in [False, False, True]:
-            until(causes.exists, "the file of blocked backlogs")
+        until(lambda: has_stored_block(node), "the stored block")
+        for _ in range(2):
             node.stop()
-            if is_damaged:
-                causes.write_text("{")
             node.start()
             reason, count = flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
-            assert "collection 'readings'" in reason
-            assert count * len(body) < 2 * MIB if is_damaged else count == 0
+            assert "collection 'readings'" in reason and count == 0
         other = node.amqp(confirms=True)
         assert settled_publish(other, 1, "amq.topic", "small", body, PERSISTENT).name == "basic.ack"
         publisher = node.amqp(confirms=True)
@@ -293,7 +297,7 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
 
 def test_a_queue_that_keeps_transactions_on_disk_stays_blocked_after_a_restart(small_disk):  # noqa: F811
     subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
-    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB"])) as node:
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=80 MiB"])) as node:
         node.start()
         node.api().put("queues/%2F/ring", {"durable": True, "arguments": {"x-max-length": 2}})
         conn = node.amqp("audit")
@@ -306,15 +310,13 @@ def test_a_queue_that_keeps_transactions_on_disk_stays_blocked_after_a_restart(s
             return conn.read().name == "tx.commit-ok"
 
         assert not all(is_committed() for _ in range(1000))
-        causes = small_disk / "data" / "menzil.blocks"
-        until(causes.exists, "the file of blocked backlogs")
+        until(lambda: has_stored_block(node), "the stored block")
         node.stop()
         node.start()
         publisher = node.amqp(confirms=True)
         assert flood(publisher, "", "audit") == ("low on disk: queue 'audit' is using up the space", 0)
         node.api().delete("queues/%2F/audit/contents")
         publisher.expect(0, "connection.unblocked")
-        until(lambda: not causes.exists(), "the removal of the file")
 
 
 def test_collections_that_are_large_only_together_get_no_new_share_at_a_restart(small_disk):  # noqa: F811
@@ -441,6 +443,30 @@ def test_the_disk_of_a_follower_blocks_a_queue_on_the_leader(tmp_path):
         assert follower.api().get("watermarks")["alarms"] == []
         follower.ctl("set_disk_free_limit", "2MB")
         publisher.conn.expect(1, "basic.ack")
+
+
+def test_the_next_leader_keeps_the_block_of_a_collection_only_while_it_holds(tmp_path):
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+    with SmallDisks(tmp_path, [200] * 2) as cluster:
+        first, [second] = cluster.leader(), cluster.followers()
+        put_rule(first, "readings", topic="t")
+        leave_headroom(second, 64, 30)
+
+        def wait_until_stored(count):
+            until(lambda: [one["count"] for one in first.api().get("collections/%2F")] == [count], "the document")
+
+        def move_to(node):
+            cluster.leader().ctl("move_leader", node.name)
+            until(lambda: cluster.leader() is node, "the new leader")
+            return Publisher(node).conn
+
+        flood(Publisher(first).conn, "amq.topic", "t", body, wait_until_stored)
+        until(lambda: has_stored_block(second), "the stored block")
+        conn = move_to(second)
+        assert flood(conn, "amq.topic", "t", body) == ("low on disk: collection 'readings' is using up the space", 0)
+        put_rule(second, "readings", topic="t", max_documents=2)
+        conn.expect(0, "connection.unblocked")
+        assert settled_publish(move_to(first), 1, "amq.topic", "t", body, PERSISTENT).name == "basic.ack"
 
 
 def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):

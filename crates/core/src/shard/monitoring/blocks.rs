@@ -2,7 +2,7 @@
 //!
 //! Near a limit, a backlog is *tracked* from the first message that it receives. A message can
 //! begin a block, which applies from the next publish. The node's periodic review (see `review`)
-//! blocks the backlogs that matter only together, and ends blocks. Nothing here is journaled.
+//! blocks the backlogs that matter only together, and ends blocks. Nothing here is durable.
 //!
 //! Invariant: `blocked_count` is the number of tracked backlogs that have a block.
 

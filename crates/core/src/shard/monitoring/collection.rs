@@ -34,6 +34,8 @@ pub(super) struct CollectionShare {
     counts_all_documents: bool,
     /// The start of the current window, once retention has deleted documents.
     window: Option<Window>,
+    /// Whether the size of the documents is from before the shard started.
+    pub(super) has_stored_size: bool,
 }
 
 /// The start of a period in which the growth of the documents is compared with what they receive.
@@ -57,19 +59,31 @@ impl CollectionShare {
             documents: None,
             counts_all_documents: false,
             window: None,
+            has_stored_size: false,
         }
     }
 
-    /// Returns a share that counts all documents, which take `bytes`.
-    pub(super) fn with_all_documents(database_bytes: u64, bytes: u64) -> Self {
+    /// Returns the share of a collection that was blocked before the shard started. It counts all
+    /// documents, which took `bytes` then.
+    pub(super) fn restored(database_bytes: u64, bytes: u64, was_trimmed: bool) -> Self {
+        let window = Window {
+            document_bytes: bytes,
+            received_bytes: 0,
+        };
         Self {
             documents: Some(DocumentSize {
                 bytes,
                 bytes_min: bytes,
             }),
             counts_all_documents: true,
+            window: was_trimmed.then_some(window),
+            has_stored_size: true,
             ..Self::new(database_bytes)
         }
+    }
+
+    pub(super) fn was_trimmed(&self) -> bool {
+        self.window.is_some()
     }
 
     /// Returns the size that the writer last reported, or 0.

@@ -1,8 +1,8 @@
 //! Blocks for disk space that a backlog's messages do not show: the documents of a collection, and
 //! the transactions that a queue keeps (ADR 0022).
 //!
-//! A survey cannot find such a backlog, so the node remembers it across a restart. Otherwise each
-//! restart would give it another share of the remaining space.
+//! A survey cannot find such a backlog, so the node stores it. Otherwise each restart and each change of
+//! leader would give it another share of the remaining space.
 
 use menzil_model::QueueId;
 
@@ -23,6 +23,10 @@ pub struct IndirectCause {
     pub message_count: u64,
     /// The size of its documents, or of the other messages in its transactions.
     pub bytes: u64,
+    /// Whether retention had begun to delete its documents.
+    pub was_trimmed: bool,
+    /// Whether it was blocked for its part in a sum, and not for its weight alone.
+    pub is_joint: bool,
 }
 
 impl IndirectCause {
@@ -41,6 +45,11 @@ impl IndirectCause {
             queue,
             message_count: Measurement::of(queues, queue).message_count,
             bytes,
+            is_joint: tracked.was_blocked_jointly,
+            was_trimmed: tracked
+                .collection
+                .as_ref()
+                .is_some_and(|share| share.was_trimmed()),
         })
     }
 }
@@ -59,7 +68,8 @@ impl Shard {
         let id = BacklogId::Queue(cause.queue);
         let mut tracked = TrackedBacklog::new(&measurement);
         if is_collection {
-            let share = CollectionShare::with_all_documents(blocks.database_bytes, cause.bytes);
+            let share =
+                CollectionShare::restored(blocks.database_bytes, cause.bytes, cause.was_trimmed);
             tracked.collection = Some(Box::new(share));
         } else {
             tracked.pinned = Some(Box::new(Pinned::new(cause.bytes, &measurement)));
@@ -67,7 +77,8 @@ impl Shard {
         tracked.update(measurement, blocks.database_bytes);
         // That space was in use before, so it does not reduce the share of the next cause.
         tracked.growth.reset_taken_bytes(Resource::Disk);
-        if !blocks.tracked.contains_key(&id) && tracked.block_for(queues, id, Resource::Disk, false)
+        if blocks.block_of(id).is_none()
+            && tracked.block_for(queues, id, Resource::Disk, cause.is_joint)
         {
             blocks.tracked.insert(id, tracked);
             blocks.blocked_count += 1;

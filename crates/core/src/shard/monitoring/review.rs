@@ -114,6 +114,18 @@ impl Shard {
             return;
         };
         share.set_size(size);
+        if std::mem::take(&mut share.has_stored_size) {
+            // The collection may have grown after its block was stored.
+            tracked.update(
+                Measurement::of(&self.queues.by_id, backlog),
+                blocks.database_bytes,
+            );
+            tracked.growth.reset_taken_bytes(Resource::Disk);
+            if let Some(block) = &mut tracked.block {
+                block.bytes = block.bytes.max(tracked.growth.bytes(block.resource));
+            }
+            return;
+        }
         if let Some(bytes_min) = blocks.large_collection_bytes
             && let Stage::Blocking { headroom_bytes } = blocks.pressure.disk
             && tracked.block.is_none()

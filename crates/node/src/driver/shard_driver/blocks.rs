@@ -18,6 +18,8 @@ pub(super) struct BlockState {
     unblock_count: AtomicU64,
     needs_review: AtomicBool,
     report: Mutex<BlockReport>,
+    /// Whether the stored blocks have been restored, or no longer apply. This is not a copy.
+    has_restored: AtomicBool,
 }
 
 /// The result of the last review of a virtual host's backlogs.
@@ -141,6 +143,15 @@ impl ShardDriver {
 
     pub(crate) fn block_backlog(&self, queue: QueueId, survey: Survey) {
         self.change_blocks(|shard| shard.block_backlog(queue, survey));
+    }
+
+    pub(crate) fn has_restored_blocks(&self) -> bool {
+        self.blocks.has_restored.load(Ordering::Acquire)
+    }
+
+    /// Returns true only at the first call.
+    pub(crate) fn try_begin_restoring_blocks(&self) -> bool {
+        !self.blocks.has_restored.swap(true, Ordering::AcqRel)
     }
 
     /// See [`Shard::restore_block`].

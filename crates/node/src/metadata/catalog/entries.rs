@@ -198,3 +198,13 @@ impl TagList {
             .collect()
     }
 }
+
+/// The stored form of a [`menzil_core::IndirectCause`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredBlock {
+    pub(crate) queue: u64,
+    pub(crate) message_count: u64,
+    pub(crate) bytes: u64,
+    pub(crate) was_trimmed: bool,
+    pub(crate) is_joint: bool,
+}

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use menzil_base::log;
 use menzil_core::{BacklogKind, BacklogName, Stage, Survey, Weights};
 
-use super::cause_file::{CauseFile, Causes};
-use super::replica_pressure::{apply_pressure, is_any_disk_near_limit};
+use super::replica_pressure::apply_pressure;
+use super::stored_blocks;
 use crate::driver::Node;
-use crate::driver::shard_driver::{BlockReport, InstanceId, ShardDriver};
+use crate::driver::shard_driver::{InstanceId, ShardDriver};
 
 /// A review that takes more slices than this makes the monitor skip checks in proportion.
 const SLICES_PER_CHECK: usize = 40;
@@ -28,13 +28,13 @@ const QUIET_TIME: Duration = Duration::from_secs(10);
 /// The maximum number of backlogs that the log names for one period of blocking in a virtual host.
 const LOGGED_MAX: usize = 10;
 
+#[derive(Default)]
 pub(super) struct BacklogMonitor {
     checks_to_skip: usize,
     surveyed_at: Option<Instant>,
     /// The sum of the shards' counts of ended blocks.
     unblock_count: u64,
     periods: BTreeMap<InstanceId, BlockingPeriod>,
-    cause_file: CauseFile,
 }
 
 /// What has been logged since a virtual host began to block publishers.
@@ -45,7 +45,7 @@ struct BlockingPeriod {
 }
 
 /// Applies the pressure to shards, and blocks their larger abandoned backlogs if those together
-/// exceed the headroom. Call it when shards start, because blocks are not journaled.
+/// exceed the headroom. Call it when shards start, because most blocks are not stored.
 pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
     let mut shards: Vec<_> = shards.into_iter().collect();
     shards.retain(|shard| apply_pressure(node, shard).is_near_limit());
@@ -54,11 +54,8 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     }
     // Collections that are much smaller than the stored messages have not used up the space.
     let collection_bytes_min = stored_bytes(node) / 2;
-    let causes = Causes::read(&node.settings.data_dir);
     for shard in &shards {
-        for cause in causes.of_shard(shard) {
-            shard.restore_block(cause);
-        }
+        stored_blocks::restore(node, shard);
         shard.block_large_retained();
         shard.watch_large_collections(collection_bytes_min);
     }
@@ -147,16 +144,6 @@ fn is_burst_arriving(node: &Node, disk: Stage) -> bool {
 }
 
 impl BacklogMonitor {
-    pub(super) fn new(node: &Node) -> Self {
-        Self {
-            checks_to_skip: 0,
-            surveyed_at: None,
-            unblock_count: 0,
-            periods: BTreeMap::new(),
-            cause_file: CauseFile::open(&node.settings.data_dir),
-        }
-    }
-
     /// Blocks the thread.
     pub(super) fn check(&mut self, node: &Node) {
         let mut reviewed = Vec::new();
@@ -206,9 +193,7 @@ impl BacklogMonitor {
                     shard.review_backlogs(&weights, &mut Weights::default());
                 }
                 let id = shard.instance_id();
-                let report = shard.block_report();
-                self.cause_file.update(shard, &report.indirect_causes);
-                if let Some(period) = log_changes(shard, report, previous.remove(&id)) {
+                if let Some(period) = log_changes(shard, previous.remove(&id)) {
                     self.periods.insert(id, period);
                 }
             }
@@ -218,11 +203,6 @@ impl BacklogMonitor {
         if std::mem::replace(&mut self.unblock_count, unblock_count) != unblock_count {
             wake_held_connections(node);
         }
-
-        if !is_any_disk_near_limit(node) {
-            self.cause_file.clear();
-        }
-        self.cause_file.save();
     }
 }
 
@@ -237,11 +217,8 @@ fn wake_held_connections(node: &Node) {
 }
 
 /// Logs new blocks, or the end of the period. Returns the period unless it is over.
-fn log_changes(
-    shard: &ShardDriver,
-    report: BlockReport,
-    period: Option<BlockingPeriod>,
-) -> Option<BlockingPeriod> {
+fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<BlockingPeriod> {
+    let report = shard.block_report();
     let reached_quota = report.quota.filter(|quota| quota.is_reached);
     if report.blocked_count == 0 && reached_quota.is_none() {
         if period.as_ref()?.last_blocked_at.elapsed() < QUIET_TIME {

@@ -92,14 +92,6 @@ pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
     pressure
 }
 
-/// Whether the disk of this node, or of any other, is near its limit.
-pub(super) fn is_any_disk_near_limit(node: &Node) -> bool {
-    let own = node.alarms.pressure.lock().disk;
-    let reports = node.alarms.replica_pressure.lock();
-    let others = reports.values().map(|replica| replica.pressure.disk);
-    others.fold(own, Stage::min) != Stage::Normal
-}
-
 /// Tells a shard the pressure on this node and on its other replicas, and returns it.
 pub(super) fn apply_pressure(node: &Node, shard: &ShardDriver) -> Pressure {
     let own = *node.alarms.pressure.lock();

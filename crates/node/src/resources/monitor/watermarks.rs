@@ -342,7 +342,7 @@ const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 /// This needs its own thread. A task would wait for a turn of every flooding connection, and in
 /// that time they can fill a small disk.
 pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
-    let mut backlogs = BacklogMonitor::new(node);
+    let mut backlogs = BacklogMonitor::default();
     while stop.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         check_now(node);
         backlogs.check(node);
