@@ -267,7 +267,12 @@ impl<'a> DocumentReader<'a> {
         }
 
         let time = if self.is_time_outdated && has_time_field {
-            times.own
+            // A document from before the field was renamed keeps its time.
+            if times.has_own_field {
+                times.own
+            } else {
+                times.stored
+            }
         } else {
             times
                 .stored
@@ -288,9 +293,11 @@ impl<'a> DocumentReader<'a> {
         if path == "_time" {
             times.stored = plausible_time();
             if own_field == Some(path) && !self.row.doc.contains(r#""_original":"#) {
+                times.has_own_field = true;
                 times.own = self.rule.clock.read(leaf, received_at).ok();
             }
         } else if own_field == Some(path.strip_prefix("_original.").unwrap_or(path)) {
+            times.has_own_field = true;
             times.own = self.rule.clock.read(leaf, received_at).ok().or(times.own);
         } else if let Some(rank) = self.time_fields.iter().position(|field| field == path) {
             if times.other.is_none_or(|(best_rank, _)| rank < best_rank)
@@ -312,6 +319,8 @@ struct Times {
     stored: Option<i64>,
     /// The value of the rule's time field.
     own: Option<i64>,
+    /// Whether the document has that field, even if its value is unusable.
+    has_own_field: bool,
     /// The time in the first time field of another rule, with that field's position.
     other: Option<(usize, i64)>,
 }

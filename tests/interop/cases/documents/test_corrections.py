@@ -101,6 +101,16 @@ def test_a_rebuild_applies_the_corrected_rule(node, sink):
     assert fields(own.api()) == ["air.rh", "temp"]
 
 
+def test_a_rebuild_keeps_the_times_from_before_the_time_field_was_renamed(node, sink):
+    own = node(**sink)
+    set_rule(own)
+    send(own, [("site/a/x", b'{"ts": %d, "temp": 1}' % START)])
+    documents(own.api())
+    set_rule(own, time_field="t")
+    correct(own.api(), REBUILD)
+    assert [one["time"] for one in own.api().get(AT, field="temp", step="15m")] == [START]
+
+
 def test_a_rebuild_applies_a_corrected_time_zone(node, sink):
     own = node(**sink)
     set_rule(own)
@@ -192,6 +202,8 @@ def test_a_request_affects_no_more_than_was_asked(node):
                         (DELETE, {"to": "20270103120000"}), (DELETE, {"from": " 20270103"}),
                         (DELETE, {"to": 365 * DAY}), (DELETE, {"filter": {"$and": [{}]}}),
                         (DELETE, {"filter": {"$or": [{"temp": 2}, {}]}}),
+                        (DELETE, {"filter": {"_time": {"$lt": START * 1000}}}),
+                        (DELETE, {"filter": {"_time": {"$gt": 202701031200}}}),
                         (DELETE, {"from": START, "to": START}), (DELETE_SERIES, WARM),
                         (DELETE_SERIES, {"from": START + 1}), (REBUILD, {"topic": "a"}),
                         (DELETE, {"filter": {"_scattered_time": {"$exists": False}}})]:

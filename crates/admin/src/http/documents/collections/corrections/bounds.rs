@@ -19,8 +19,9 @@ const NUMERIC_LEAD_MS_MAX: i64 = 366 * 86_400_000;
 
 /// The keys of a filter below which values are read as times.
 const TIME_KEYS: [&str; 3] = ["_time", "_received_at", "$date"];
-const LIKELY_SECONDS: Range<f64> = 1e9..1e10;
-const LIKELY_DATES: Range<f64> = 19_700_101.0..21_000_101.0;
+/// These numbers are more likely a date without hyphens, seconds, or a unit below milliseconds. Smaller
+/// ones can be durations in `$expr`.
+const DOUBTFUL_NUMBERS: [Range<f64>; 3] = [19_700_101.0..21_000_101.0, 1e9..1e12, 1e13..f64::MAX];
 
 pub(super) fn parse_bound(
     key: &str,
@@ -101,9 +102,9 @@ fn refuse_named_zone(key: &str, text: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A filter reads every number as milliseconds, so seconds or a date would mean January 1970.
+/// A filter reads every number as milliseconds, so another unit would be far in the past or the future.
 fn require_milliseconds(key: &str, number: f64) -> Result<(), ApiError> {
-    if LIKELY_SECONDS.contains(&number) || LIKELY_DATES.contains(&number) {
+    if DOUBTFUL_NUMBERS.iter().any(|range| range.contains(&number)) {
         return Err(ApiError::bad_request(format_args!(
             "{key}: a filter reads {number} as milliseconds since 1970; write the time as ISO 8601, \
              such as 2026-12-27T06:00:00Z"
