@@ -218,7 +218,7 @@ fn scattered_times_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     }
     let named: Vec<_> = flaws.scattered_devices.iter().map(quoted).collect();
     let text = format!(
-        "The series of collection {} have left out readings of devices with a broken clock or a very large \
+        "The series of collection {} have left out readings of devices with a broken clock or a \
          backlog, such as {}. The disk had too little space for their rollups. Their \
          documents got the field `_scattered_time`, and the retention applies to them.",
         quoted(name),

@@ -1,12 +1,15 @@
-//! Keeps the late readings of one device from taking the disk space of all series.
+//! Keeps late readings from taking the disk space of all series.
 //!
 //! A reading in another quarter hour needs new rollups, which can take many times the space of its
 //! document. If they do not fit on the disk, the document may get the field `_scattered_time` before it
 //! is stored, and is then not counted until a rebuild. Cluster members therefore agree on it.
 //!
 //! A broken clock's readings are *scattered*, and are marked almost at once. Those of any other device
-//! are marked only beyond its *share*. Invariant: nothing is marked while its rollups fit, and neither are
-//! the readings of a clock that is wrong but runs steadily.
+//! are marked only beyond its *share* for the day, or once the disk has no space for the shares. The series
+//! would otherwise stay paused, retention would wait, and the collection would be blocked for every device.
+//!
+//! Invariant: nothing is marked while its rollups fit, and neither are the readings of a clock that is wrong
+//! but runs steadily.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -22,10 +25,7 @@ const DAY_MS: u64 = 86_400_000;
 const QUARTER_HOUR_MS: i64 = 900_000;
 
 /// Only readings whose times are further than this from their arrival are examined.
-const OFFSET_MS_MIN: u64 = DAY_MS;
-/// The same for a *wide* document, because the rollups of less than a day of those can pause the series.
-const WIDE_OFFSET_MS_MIN: u64 = 3_600_000;
-const WIDE_READINGS_MIN: usize = 9;
+const OFFSET_MS_MIN: u64 = 3_600_000;
 
 /// No outage of a device explains a reading that is further than this from its arrival.
 const REMOTE_MS: u64 = 366 * DAY_MS;
@@ -67,9 +67,10 @@ pub struct Clocks {
     /// The hashes of the device, the quarter hour and the fields of recent documents.
     seen: HashSet<u64>,
     broken_count: usize,
-    /// The day of the last arrival, and the free readings that were used on it.
+    /// The day of the last arrival, and the free readings and the shares that were used on it.
     day: u64,
     free_readings: usize,
+    used_share_bytes: u64,
 }
 
 struct Clock {
@@ -99,6 +100,8 @@ pub struct RollupSpace {
     pub bytes: u64,
     /// What each device may take beyond that.
     pub share_bytes: u64,
+    /// What all devices together may take beyond it.
+    pub joint_bytes: u64,
     /// The number of documents that [`Clocks::mark`] has left unmarked in backlogs that do not fit.
     pub backlog_documents: usize,
 }
@@ -131,8 +134,7 @@ impl Clocks {
         for (position, row) in rows.iter().enumerate() {
             let arrival = row.received_at.cast_signed();
             let time = device_time(row).unwrap_or(arrival);
-            let offset = time.abs_diff(arrival);
-            if offset <= WIDE_OFFSET_MS_MIN {
+            if time.abs_diff(arrival) <= OFFSET_MS_MIN {
                 continue;
             }
             let mut fields = Fields::default();
@@ -140,17 +142,9 @@ impl Clocks {
                 fields.count += 1;
                 fields.hash = fields.hash.wrapping_add(self.hasher.hash_one(name));
             });
-            let count = fields.count;
             let device = self.hasher.hash_one(readings::topic(row, state));
-            let is_examined = count >= WIDE_READINGS_MIN || (count > 0 && offset > OFFSET_MS_MIN);
-            if is_examined {
-                if self.must_mark(device, [time, arrival], fields, space) {
-                    marked.push(position);
-                }
-            } else if count > 0 && space.bytes == 0 {
-                // Such a backlog is never marked, but those of many devices must pause the series.
-                let step = self.step(device, [time, arrival], fields);
-                space.backlog_documents += usize::from(step == Step::Backlog);
+            if fields.count > 0 && self.must_mark(device, [time, arrival], fields, space) {
+                marked.push(position);
             }
         }
         let mut ids = Vec::new();
@@ -175,9 +169,8 @@ impl Clocks {
         let bytes = count as u64 * READING_BYTES;
         let step = self.step(device, [time, arrival], fields);
         let fits = bytes <= space.bytes;
-        let day = arrival.cast_unsigned() / DAY_MS;
-        let is_free =
-            step == Step::Scattered && !fits && self.take_free_readings(device, count, day);
+        self.set_day(arrival.cast_unsigned() / DAY_MS);
+        let is_free = step == Step::Scattered && !fits && self.take_free_readings(device, count);
         let Some(clock) = self.by_device.get_mut(&device) else {
             return false;
         };
@@ -187,12 +180,17 @@ impl Clocks {
             Step::Backlog | Step::Scattered if fits => {
                 space.bytes -= bytes;
                 clock.used_share_bytes = 0;
+                self.used_share_bytes = 0;
                 false
             }
             Step::Backlog => {
-                clock.used_share_bytes += bytes;
-                let is_in_share = clock.used_share_bytes <= space.share_bytes;
-                space.backlog_documents += usize::from(is_in_share);
+                let is_in_share = clock.used_share_bytes + bytes <= space.share_bytes
+                    && self.used_share_bytes + bytes <= space.joint_bytes;
+                if is_in_share {
+                    clock.used_share_bytes += bytes;
+                    self.used_share_bytes += bytes;
+                    space.backlog_documents += 1;
+                }
                 !is_in_share
             }
             Step::Scattered => !is_free,
@@ -236,23 +234,31 @@ impl Clocks {
         let is_near = clock.advance(time);
         self.broken_count += usize::from(clock.is_broken());
         let shares_fault = self.broken_count >= SHARED_FAULT_CLOCKS_MIN && clock.jumps > 0;
-        let keeps_jumping = !is_near && (clock.is_broken() || shares_fault);
+        let offset = time.abs_diff(arrival);
+        let keeps_jumping = !is_near && offset > DAY_MS && (clock.is_broken() || shares_fault);
         // The last reading is the first of its quarter hour, so a backlog passes one in almost no time.
         if drift <= (2 * elapsed).min(QUARTER_HOUR_MS.cast_unsigned()) {
             Step::Steady
-        } else if keeps_jumping || time.abs_diff(arrival) > REMOTE_MS {
+        } else if keeps_jumping || offset > REMOTE_MS {
             Step::Scattered
         } else {
             Step::Backlog
         }
     }
 
-    /// Returns whether this many scattered readings of the device are still free.
-    fn take_free_readings(&mut self, device: u64, count: usize, day: u64) -> bool {
-        if day != self.day {
-            self.day = day;
+    /// Renews the limits that apply to one day.
+    fn set_day(&mut self, day: u64) {
+        if std::mem::replace(&mut self.day, day) != day {
             self.free_readings = 0;
+            self.used_share_bytes = 0;
+            for clock in self.by_device.values_mut() {
+                clock.used_share_bytes = 0;
+            }
         }
+    }
+
+    /// Returns whether this many scattered readings of the device are still free.
+    fn take_free_readings(&mut self, device: u64, count: usize) -> bool {
         let Some(clock) = self.by_device.get_mut(&device) else {
             return false;
         };
@@ -323,6 +329,12 @@ pub(super) fn is_marked(row: &Row, state: &State) -> bool {
         && serde_json::from_str::<Marked>(&row.doc).is_ok_and(|marked| marked.is_scattered)
 }
 
+/// Whether a marked document that has arrived by `arrival` can have a later time than `time`.
+pub(super) fn may_follow(state: &State, time: i64, arrival: i64) -> bool {
+    !state.details.scattered_devices.is_empty()
+        && arrival.saturating_sub(time) > OFFSET_MS_MIN.cast_signed()
+}
+
 impl State {
     /// Returns some of the devices whose marked documents were not counted.
     pub fn scattered_devices(&self) -> impl Iterator<Item = &String> {
@@ -355,6 +367,7 @@ mod tests {
         RollupSpace {
             bytes: 0,
             share_bytes,
+            joint_bytes: share_bytes.saturating_mul(2),
             backlog_documents: 0,
         }
     }
@@ -417,8 +430,7 @@ mod tests {
         let mut clocks = Clocks::default();
         let mut space = RollupSpace {
             bytes: 100 * READING_BYTES,
-            share_bytes: 50 * READING_BYTES,
-            backlog_documents: 0,
+            ..no_space(50 * READING_BYTES)
         };
         let mut count_unmarked = |device| {
             let times = (0..1000).map(|number| NOW - 30 * DAY + number * QUARTER_HOUR_MS);
@@ -428,6 +440,21 @@ mod tests {
         };
         assert_eq!([count_unmarked(0), count_unmarked(1)], [150, 50]);
         assert_eq!(space.backlog_documents, 100);
+    }
+
+    #[test]
+    fn all_backlogs_together_have_a_limit_for_each_day() {
+        let mut clocks = Clocks::default();
+        let mut space = no_space(50 * READING_BYTES);
+        let mut count_unmarked = |device, arrival| {
+            let times = (0..40).map(|number| arrival - DAY / 2 + number * QUARTER_HOUR_MS);
+            times
+                .filter(|time| !clocks.must_mark(device, [*time, arrival], NARROW, &mut space))
+                .count()
+        };
+        let first_day: Vec<_> = (0..4).map(|device| count_unmarked(device, NOW)).collect();
+        assert_eq!(first_day, [40, 40, 20, 0]);
+        assert_eq!(count_unmarked(0, NOW + DAY), 40);
     }
 
     #[test]
@@ -450,8 +477,9 @@ mod tests {
         let mut clocks = Clocks::default();
         let mut count_free = |device, day| {
             clocks.advance(device, 0, NOW);
+            clocks.set_day(day);
             (0..100)
-                .filter(|_| clocks.take_free_readings(device, 100, day))
+                .filter(|_| clocks.take_free_readings(device, 100))
                 .count()
         };
         let first_day: Vec<_> = (0..11).map(|device| count_free(device, 1)).collect();

@@ -78,6 +78,7 @@ impl DiskBudget {
 
     /// Returns the space that late readings may take. Beyond the point at which publishers are throttled,
     /// a device gets half of the collection's share, but not so much that the series would pause.
+    /// Several devices may pause them, but only with rollups that fit, so that the pause ends.
     pub(super) fn rollup_space(target: &Target<'_>) -> RollupSpace {
         let usable_bytes = usable_bytes(target.ingest, target.leader, &target.shard.name);
         let node = &target.ingest.node;
@@ -97,6 +98,7 @@ impl DiskBudget {
             share_bytes: (margin_bytes / 18)
                 .max(DEVICE_SHARE_BYTES_MIN)
                 .min(fitting_bytes),
+            joint_bytes: usable_bytes.max(fitting_bytes),
             backlog_documents: 0,
         }
     }

@@ -127,11 +127,12 @@ def test_counting_pauses_for_the_disk_of_a_majority(small_disk, until):
         cluster.wait_until_replicated()
         rule = {"collection": "readings", "exchange": "amq.topic", "time_field": "ts", "split_path": "r",
                 "series": True, "device_field": "id"}
-        ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
-        # Each device stays within its own share.
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", {key: rule[key] for key in rule.keys() - {"series"}})
         readings = [{"ts": START - n * 16 * HOUR, "id": n % 20} for n in range(500)]
         batch = {"r": readings} | {f"f{n}": 0.5 for n in range(100)}
         ask(cluster, "POST", "exchanges/%2F/amq.topic/publish", message("a", json.dumps(batch)))
+        until(lambda: listed(small)["count"] == 500, limit=60)
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", rule)
         until(lambda: "would fill the disk" in str(small.api().request("GET", AT, field="f1").body), limit=120)
         ask(cluster, "PUT", "ingest-rules/%2F/readings", rule | {"fields": [{"name": "f1"}]})
         assert len(ask(cluster, "GET", f"{AT}?field=f1&step=1h")) == 500
@@ -309,7 +310,7 @@ def test_one_backlog_takes_only_its_share_if_there_is_no_spare_space(small_disk,
 
 
 @pytest.mark.parametrize("devices, count, step", [(40, 400, HOUR), (200, 80, HOUR // 4)], ids=["weeks", "hours"])
-def test_narrow_backlogs_of_many_devices_pause_the_series_before_the_alarm(small_disk, until, devices, count, step):
+def test_backlogs_that_do_not_fit_together_stop_no_current_reading(small_disk, until, devices, count, step):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
         own.start()
@@ -321,9 +322,11 @@ def test_narrow_backlogs_of_many_devices_pause_the_series_before_the_alarm(small
         for device in range(devices):
             send(own, one_each(*backlog, topic=f"site/a/{device}"))
         send(own, one_each({"ts": int(time.time() * 1000), "temp": 4}, topic="site/a/good"))
-        until(lambda: "series_paused" in findings(own) and listed(own)["count"] == 16_001, limit=60)
+        until(lambda: counted(own, field="temp") == 1 and "series_limit" in findings(own), limit=60)
+        assert 0 < counted(own, field="f1") < 16_000 == listed(own)["count"] - 1
         assert own.api().get("watermarks")["alarms"] == []
         add_space(own, until)
+        correct(own.api(), REBUILD)
         until(lambda: counted(own, field="f1") == 16_000, limit=120)
 
 
@@ -391,6 +394,22 @@ def test_backlogs_within_their_shares_wait_for_space_and_lose_no_reading(short_o
     add_space(own, until)
     until(lambda: counted(own, field="f1") == 2000, limit=120)
     assert "series_limit" not in findings(own)
+
+
+def test_an_excursion_ends_at_a_reading_that_the_series_have_left_out(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["segment_bytes=32 MiB", "ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own, alerts=[{"name": "warm", "field": "temp", "above": 8}])
+        own.api().put("watermarks", {"disk_free_limit": shutil.disk_usage(small_disk).free - (38 << 20)})
+        fields = {f"f{n}": n + 0.5 for n in range(100)}
+        end = int(time.time() * 1000) - 2 * HOUR
+        send(own, one_each(*({"ts": end - n * HOUR // 4, "temp": 4} | fields for n in reversed(range(200)))))
+        until(lambda: "series_limit" in findings(own), limit=60)
+        assert documents(own.api())[-2]["_scattered_time"]
+        send(own, one_each({"ts": end - HOUR // 3, "temp": 12}))
+        [excursion] = until(lambda: own.api().get(f"{AT}/excursions")["excursions"], limit=60)
+        assert excursion["end"] == end - HOUR // 4
 
 
 def test_a_fleet_with_scattered_times_spares_a_backlog_on_its_topic_and_still_raises_alerts(short_of_space, until):

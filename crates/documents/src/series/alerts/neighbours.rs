@@ -1,5 +1,5 @@
 //! Reads the stored readings around late ones. The rollups say which documents contain them.
-//! Documents that are not counted yet are found by their arrival.
+//! Documents that are not counted yet, or were left out of the rollups, are found by their arrival.
 //!
 //! The work of one transaction is limited. Where documents have been deleted or are beyond that
 //! limit, the last readings of the rollups are used instead.
@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::table::sql_list;
 use crate::Error;
 use crate::document::Row;
-use crate::series::readings;
 use crate::series::state::State;
 use crate::series::summary::{CLOCK_AHEAD_MS_MAX, Reading, Resolution, Summary};
 use crate::series::tables::{
     self, LATEST_COLUMNS, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST, Tables,
 };
+use crate::series::{readings, repeats, scattered};
 
 /// Stands for the number of a series that does not exist.
 pub(super) const NO_SERIES: i64 = 0;
@@ -252,17 +252,24 @@ pub(super) fn read_latest(
 }
 
 impl Search<'_, '_> {
-    /// Searches the documents that alerts have evaluated, and that no rollup includes yet.
+    /// Searches the documents that alerts have evaluated, and that may be in no rollup.
     fn read_uncounted(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
         let first_id = lookups.iter().map(|lookup| lookup.first_id()).min();
+        let last = self
+            .state
+            .alerts()
+            .map_or(0, |alerts| alerts.checked_id.cast_signed());
+        let may_need_marked = lookups
+            .iter()
+            .any(|lookup| scattered::may_follow(self.state, lookup.earliest(), last / 1000));
+        let included_id = if may_need_marked {
+            0
+        } else {
+            self.state.counted_id
+        };
         let range = IdRange {
-            first: first_id
-                .unwrap_or(0)
-                .max(self.state.counted_id.cast_signed() + 1),
-            last: self
-                .state
-                .alerts()
-                .map_or(0, |alerts| alerts.checked_id.cast_signed()),
+            first: first_id.unwrap_or(0).max(included_id.cast_signed() + 1),
+            last,
             topics: lookups.iter().map(|lookup| lookup.topic).collect(),
         };
         if range.first > range.last {
@@ -420,12 +427,15 @@ fn id_ranges<'a>(lookups: &[&mut Lookup<'a>]) -> Vec<IdRange<'a>> {
 }
 
 fn add_readings(row: &Row, state: &State, found: &mut Found<'_>) {
+    if repeats::is_marked(row, state) {
+        return;
+    }
     let Some(fields) = found.get_mut(&*readings::topic(row, state)) else {
         return;
     };
     for (wanted, readings) in fields {
         let mut first = None;
-        let time = readings::visit(row, state, &mut String::new(), &mut |field, value| {
+        let time = readings::visit_all(row, state, &mut String::new(), &mut |field, value| {
             if field == *wanted {
                 first.get_or_insert(value);
             }
