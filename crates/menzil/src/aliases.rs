@@ -80,7 +80,9 @@ fn rabbitmqadmin(name: &str, words: &[OsString]) -> Result<(), Failure> {
     }
     let texts: Option<Vec<_>> = words.iter().map(|word| word.to_str()).collect();
     let texts = texts.ok_or_else(|| Failure::usage("the arguments must be UTF-8"))?;
-    let words = rabbitmqadmin::translate(texts.into_iter().map(str::to_owned));
+    let words = texts.into_iter().map(str::to_owned).collect();
+    let words = rabbitmqadmin::add_defaults(words).map_err(Failure::usage)?;
+    let words = rabbitmqadmin::translate(words);
     let Rabbitmqctl { arguments } = parse_tool(name, words.into_iter().map(Into::into).collect());
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }

@@ -1,5 +1,8 @@
 //! The commands of rabbitmqadmin, whose arguments are API fields: `declare queue name=orders`.
 
+use std::cmp::Ordering;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use base64ct::{Base64, Encoding as _};
@@ -10,6 +13,7 @@ use super::{Context, objects, parse_json, read_file};
 use crate::client::encode_path;
 use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::{array_items, field, print_line, value_text};
+use crate::output_file::{DEFAULT_MODE, write_file};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -20,6 +24,8 @@ pub(crate) enum Verb {
         kind: String,
         /// API fields to print, such as `message_stats.publish`
         columns: Vec<String>,
+        #[command(flatten)]
+        order: Order,
     },
     /// rabbitmqadmin: declare queue name=q
     Declare(Object),
@@ -45,7 +51,9 @@ pub(crate) enum Verb {
     )]
     Publish(Fields),
     /// rabbitmqadmin: get queue=q count=5
-    #[command(after_help = "Messages are requeued unless ackmode=ack_requeue_false is given.")]
+    #[command(
+        after_help = "Messages are requeued unless ackmode=ack_requeue_false is given.\npayload_file=FILE saves the body of one message."
+    )]
     Get(Fields),
     /// rabbitmqadmin: export FILE
     Export {
@@ -57,6 +65,16 @@ pub(crate) enum Verb {
         /// Input file; - for standard input
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Order {
+    /// Sort by this API field
+    #[arg(long, value_name = "FIELD")]
+    sort: Option<String>,
+    /// Reverse the order
+    #[arg(long)]
+    sort_reverse: bool,
 }
 
 #[derive(Debug, Args)]
@@ -80,7 +98,11 @@ pub(crate) struct Fields {
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let confirmation = match self {
-            Self::List { kind, columns } => return list(context, &kind, &columns),
+            Self::List {
+                kind,
+                columns,
+                order,
+            } => return list(context, &kind, &columns, &order),
             Self::Export { file } => return objects::export(context, &file),
             Self::Import { file } => return objects::import(context, &file),
             Self::Get(fields) => return get_messages(context, &fields),
@@ -146,6 +168,11 @@ impl Object {
 }
 
 impl Fields {
+    fn get(&self, name: &str) -> Option<&Value> {
+        let (_, value) = self.pairs.iter().rfind(|(key, _)| key == name)?;
+        Some(value)
+    }
+
     /// Sends a request. The fields that the template names as `:field` go into the path, and the
     /// others into the body. `defaults` is an object with values for omitted fields, or null.
     fn send(
@@ -233,26 +260,56 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
 
 fn get_messages(context: &Context, fields: &Fields) -> Result<(), Error> {
     // Before RabbitMQ 3.7, `requeue=false` removed the messages.
-    let removes = fields
-        .pairs
-        .iter()
-        .any(|(key, value)| key == "requeue" && value == "false");
+    let removes = fields.get("requeue").is_some_and(|value| value == "false");
     let mode = if removes {
         "ack_requeue_false"
     } else {
         "ack_requeue_true"
     };
     let defaults = json!({"count": 1, "ackmode": mode, "encoding": "auto"});
-    let messages = fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults)?;
-    let columns = "routing_key exchange message_count payload payload_encoding redelivered";
+    let get = || fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults);
+    let Some(path) = fields.get("payload_file").and_then(Value::as_str) else {
+        let columns = "routing_key exchange message_count payload payload_encoding redelivered";
+        print_objects(context, &get()?, &[], columns);
+        return Ok(());
+    };
+    if fields.get("count").is_some_and(|count| count != 1) {
+        return Err(Exit::Usage.with_message("payload_file takes one message: leave out count"));
+    }
+    let file_error = |error: io::Error| Exit::Data.with_message(format!("{path}: {error}"));
+    // The file is opened first, because the request may remove the message.
+    File::options()
+        .append(true)
+        .create(true)
+        .open(path)
+        .map_err(file_error)?;
+    let messages = get()?;
+    if let Some(message) = array_items(&messages).first()
+        && let Err(error) = save_payload(message, Path::new(path))
+    {
+        // This may be the only copy of the message.
+        print_line(&messages.to_string());
+        return Err(file_error(error));
+    }
+    let columns = "routing_key exchange message_count payload_bytes redelivered";
     print_objects(context, &messages, &[], columns);
     Ok(())
+}
+
+fn save_payload(message: &Value, path: &Path) -> io::Result<()> {
+    let payload = field(message, "payload").as_str().unwrap_or_default();
+    let bytes = if field(message, "payload_encoding") == "base64" {
+        Base64::decode_vec(payload).map_err(|error| io::Error::other(error.to_string()))?
+    } else {
+        payload.as_bytes().to_vec()
+    };
+    write_file(path, DEFAULT_MODE, |mut file| file.write_all(&bytes))
 }
 
 fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
     // Without a `payload` field, the body comes from standard input. With one, `send` replaces
     // the empty default by the field's value.
-    let (payload, encoding) = if fields.pairs.iter().any(|(key, _)| key == "payload") {
+    let (payload, encoding) = if fields.get("payload").is_some() {
         (String::new(), "string")
     } else {
         (Base64::encode_string(&read_file(Path::new("-"))?), "base64")
@@ -278,7 +335,7 @@ fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
     Ok(())
 }
 
-fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> {
+fn list(context: &Context, kind: &str, columns: &[String], order: &Order) -> Result<(), Error> {
     let defaults = LISTS
         .iter()
         .find(|(name, _)| *name == kind)
@@ -292,8 +349,26 @@ fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> 
                 .is_none_or(|name| name == vhost)
         });
     }
+    if let Some(objects) = response.as_array_mut() {
+        if let Some(key) = &order.sort {
+            objects.sort_by(|a, b| compare(field(a, key), field(b, key)));
+        }
+        if order.sort_reverse {
+            objects.reverse();
+        }
+    }
     print_objects(context, &response, columns, defaults);
     Ok(())
+}
+
+/// Numbers are compared by their values, and follow all other values, which are compared as text.
+fn compare(a: &Value, b: &Value) -> Ordering {
+    match (a.as_f64(), b.as_f64()) {
+        (Some(a), Some(b)) => a.total_cmp(&b),
+        (Some(_), None) => Ordering::Greater,
+        (None, Some(_)) => Ordering::Less,
+        (None, None) => value_text(a).cmp(&value_text(b)),
+    }
 }
 
 /// Prints one object or a list as a table. If the user has chosen no columns, it uses the

@@ -3,9 +3,15 @@
 //! Version 1 has the form `declare queue name=q`, which `menzil ctl` shares. Version 2 has
 //! `declare queue --name q` and `queues declare --name q`.
 
-/// The options of both versions that take a value, each with its name in `menzil ctl`.
+mod defaults;
+
+/// The options of both versions that take a value, each with its name in `menzil ctl`. That command
+/// does not get the first three.
 #[rustfmt::skip]
-const OPTIONS: [(&[&str], &str); 11] = [
+const OPTIONS: [(&[&str], &str); 14] = [
+    (&["-c", "--config"], "--config"),
+    (&["-N", "--node"], "--node"),
+    (&["--declare-vhost"], "--declare-vhost"),
     (&["-H", "--host"], "--host"),
     (&["-P", "--port"], "--port"),
     (&["-U", "--base-uri"], "--url"),
@@ -36,10 +42,23 @@ const GROUPS: [(&str, &str); 13] = [
     ("vhosts", "vhost"),
 ];
 
+/// Puts the options of the configuration file and the variables before the command line.
+pub(super) fn add_defaults(words: Vec<String>) -> Result<Vec<String>, defaults::FileError> {
+    let mut line = CommandLine::parse(words.clone());
+    let mut defaults = defaults::read(line.take_option("--config"), line.take_option("--node"))?;
+    if line.has_option("--host") || line.has_option("--port") {
+        defaults.retain(|word| !word.starts_with("--base-uri="));
+    }
+    Ok([defaults, words].concat())
+}
+
 /// Returns the arguments for `menzil ctl`.
 pub(super) fn translate(words: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut line = CommandLine::parse(words);
+    line.take_option("--config");
+    line.take_option("--node");
     line.translate_command();
+    line.translate_vhost();
     line.translate_address();
     line.translate_output();
     line.into_words()
@@ -53,7 +72,7 @@ struct CommandLine {
     options: Vec<(&'static str, String)>,
     /// The options of a command of version 2, such as `--name q`, by their names in the API.
     fields: Vec<(String, String)>,
-    /// The options without a value that `menzil ctl` gets unchanged.
+    /// The options that `menzil ctl` gets after the command.
     flags: Vec<String>,
     unknown_options: Vec<String>,
     path_prefix: String,
@@ -97,10 +116,8 @@ impl CommandLine {
                 "--path-prefix" => line.path_prefix = value(),
                 "-d" | "--depth" | "--table-style" => drop(value()),
                 "--stdin" | "--stdout" => line.fields.push(("file".to_owned(), "-".to_owned())),
-                "-S" | "--sort" => {
-                    drop(value());
-                    line.unknown_options.push("--sort".to_owned());
-                }
+                "-S" | "--sort" => line.flags.push(format!("--sort={}", value())),
+                "-R" | "--sort-reverse" => line.flags.push("--sort-reverse".to_owned()),
                 "-h" | "--help" | "--idempotently" => line.flags.push(word.clone()),
                 _ => match name.strip_prefix("--") {
                     Some(field) if !line.command.is_empty() => {
@@ -167,6 +184,21 @@ impl CommandLine {
         }
     }
 
+    /// The key `declare_vhost` applies to the commands for single objects.
+    fn translate_vhost(&mut self) {
+        let verb = self.command.first().map(String::as_str);
+        let applies = matches!(
+            verb,
+            Some("declare" | "delete" | "purge" | "publish" | "get")
+        );
+        if let Some(vhost) = self.take_option("--declare-vhost")
+            && applies
+            && !self.has_option("--vhost")
+        {
+            self.set_option("--vhost", vhost);
+        }
+    }
+
     /// Selects the HTTP API if the line has a login, TLS or a path. Otherwise `menzil ctl` uses
     /// the local server's socket.
     fn translate_address(&mut self) {
@@ -174,7 +206,12 @@ impl CommandLine {
         if self.has_option("--password") && !self.has_option("--username") && !has_url {
             self.set_option("--username", "guest".to_owned());
         }
-        if has_url || (!self.uses_tls && self.path_prefix.is_empty()) {
+        if has_url {
+            self.take_option("--host");
+            self.take_option("--port");
+            return;
+        }
+        if !self.uses_tls && self.path_prefix.is_empty() {
             return;
         }
         let scheme = if self.uses_tls { "https" } else { "http" };

@@ -18,7 +18,13 @@ def admin(server, tmp_path):
     (tmp_path / "shell").mkdir()
     shell = Shell(tmp_path / "shell")
     shell.env["MENZIL_DATA_DIR"] = str(server.data)
-    return lambda line, code=0: shell(f"rabbitmqadmin {line}", code)
+    shell.env["HOME"] = str(tmp_path)
+
+    def run(line, code=0, **variables):
+        prefix = " ".join(f"RABBITMQADMIN_{name}={value}" for name, value in variables.items())
+        return shell(f"env {prefix} rabbitmqadmin {line}", code)
+
+    return run
 
 
 def test_version_1(admin):
@@ -32,7 +38,19 @@ def test_version_1(admin):
     assert admin("-f bash list queues name") == "new paid\n"
     assert admin("-q -f tsv list queues name messages") == "new\t1\npaid\t0\n"
     assert json.loads(admin("-V shop -f raw_json get queue=new"))[0]["payload"] == "hello"
+    assert admin("-f bash -S messages list queues name") == "paid new\n"
+    assert admin("-f bash list queues name --sort name -R") == "paid new\n"
     admin("-u guest -p wrong list queues", 77)
+
+
+def test_a_message_is_removed_only_if_its_file_can_be_written(admin, tmp_path):
+    admin("declare queue name=q")
+    admin("publish routing_key=q payload=/wA= payload_encoding=base64")
+    get = "get queue=q ackmode=ack_requeue_false payload_file="
+    admin(f"{get}missing/body", 65)
+    admin(f"{get}body count=2", 64)
+    admin(f"{get}{tmp_path}/body")
+    assert (tmp_path / "body").read_bytes() == b"\xff\0"
 
 
 def test_version_2(admin, server):
@@ -52,6 +70,23 @@ def test_version_2(admin, server):
     admin("health_check local_alarms")
 
 
-def test_an_unknown_option_changes_nothing(admin, server):
-    assert "-c" in admin("-c other.conf declare queue name=q", 64)
+def test_the_file_and_the_variables_select_the_virtual_host_and_the_login(admin, server, tmp_path):
+    for name in "file", "toml", "variable", "option":
+        admin(f"declare vhost name={name}")
+        admin(f"declare permission vhost={name} user=guest configure=.* write=.* read=.*")
+    login = f"hostname = {server.host}\nport = {server.api().port}\npassword = x"
+    (tmp_path / ".rabbitmqadmin.conf").write_text(f"[default]\ndeclare_vhost = file\n[wrong]\n{login}\n")
+    (tmp_path / "other.conf").write_text('[prod]\nvirtual_host = "toml"\n')
+    admin("declare queue name=q")
+    admin(f"-c {tmp_path}/other.conf -N prod queues declare --name q")
+    admin("queues declare --name q", TARGET_VHOST="variable")
+    admin("queues declare --name q -V option", TARGET_VHOST="variable")
+    assert admin("-f bash list queues vhost") == "file option toml variable\n"
+    admin("-N wrong list queues", 77)
+    admin("list queues", NODE_ALIAS="wrong", PASSWORD="guest")
+
+
+def test_an_unknown_option_or_file_changes_nothing(admin, server):
+    assert "-k" in admin("-k declare queue name=q", 64)
+    assert "cannot read other.conf" in admin("-c other.conf declare queue name=q", 2)
     assert server.api().get("queues") == []

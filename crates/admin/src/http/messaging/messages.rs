@@ -136,6 +136,9 @@ pub(crate) struct Wanted {
     /// Ignored; use `ackmode`.
     #[serde(default, rename = "requeue")]
     _requeue: Value,
+    /// Ignored. Version 1 of rabbitmqadmin sends it.
+    #[serde(default, rename = "payload_file")]
+    _payload_file: Value,
     #[serde(flatten)]
     _rest: Rest,
 }
