@@ -5,6 +5,7 @@
 mod backlogs;
 mod body_cache;
 pub(crate) mod journal;
+mod pace;
 pub(crate) mod replica_pressure;
 mod snapshot_throttle;
 mod stages;
