@@ -202,7 +202,7 @@ impl Aggregator {
             self.first_time = Some(time);
         }
         if is_excluded {
-            self.state.add_scattered_device(row);
+            self.state.add_marked(row, time);
             self.keep_first_values(row, time);
         }
         self.summarize_values(row, time, is_left_out);

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{State, readings};
 use crate::document::Row;
@@ -32,6 +32,9 @@ const REMOTE_MS: u64 = 366 * DAY_MS;
 
 /// A reading continues a backlog if it is this near to one of its device's last two.
 const NEAR_MS: u64 = 2 * DAY_MS;
+
+/// Within a quarter hour, a clock must keep pace for this long to count as steady.
+const STEADY_MS_MIN: u64 = 1000;
 
 /// A clock *jumps* if it goes back by more than this from one reading to the next.
 const JUMP_MS: u64 = 45 * DAY_MS;
@@ -84,6 +87,15 @@ struct Clock {
     jumps: u8,
     free_readings: usize,
     used_share_bytes: u64,
+}
+
+/// The range of the documents that were marked since the last rebuild.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MarkedRange {
+    pub(super) first_id: u64,
+    pub(super) last_id: u64,
+    /// The latest time of their readings, but no later than their arrival.
+    last_time: i64,
 }
 
 /// The readings of a document.
@@ -222,12 +234,19 @@ impl Clocks {
             return Step::Backlog;
         };
         let [last, _] = clock.times;
-        if time.div_euclid(QUARTER_HOUR_MS) == last.div_euclid(QUARTER_HOUR_MS) {
-            return Step::SameQuarterHour;
-        }
         let last_offset = last.saturating_sub(clock.arrival);
         let drift = time.saturating_sub(arrival).abs_diff(last_offset);
         let elapsed = arrival.abs_diff(clock.arrival);
+        if time.div_euclid(QUARTER_HOUR_MS) == last.div_euclid(QUARTER_HOUR_MS) {
+            // The first reading of a clock in another time zone looks like the start of a backlog.
+            let is_steady =
+                clock.step == Step::Backlog && elapsed >= STEADY_MS_MIN && drift <= elapsed / 2;
+            return if is_steady {
+                Step::Steady
+            } else {
+                Step::SameQuarterHour
+            };
+        }
         clock.arrival = arrival;
 
         self.broken_count -= usize::from(clock.is_broken());
@@ -329,19 +348,30 @@ pub(super) fn is_marked(row: &Row, state: &State) -> bool {
         && serde_json::from_str::<Marked>(&row.doc).is_ok_and(|marked| marked.is_scattered)
 }
 
-/// Whether a marked document that has arrived by `arrival` can have a later time than `time`.
-pub(super) fn may_follow(state: &State, time: i64, arrival: i64) -> bool {
-    !state.details.scattered_devices.is_empty()
-        && arrival.saturating_sub(time) > OFFSET_MS_MIN.cast_signed()
-}
-
 impl State {
     /// Returns some of the devices whose marked documents were not counted.
     pub fn scattered_devices(&self) -> impl Iterator<Item = &String> {
         self.details.scattered_devices.iter()
     }
 
-    pub(super) fn add_scattered_device(&mut self, row: &Row) {
+    /// Returns the marked documents, if one of them may have a reading of the device from `time` on.
+    pub(super) fn marked_since(&self, device: &str, time: i64) -> Option<MarkedRange> {
+        let named = &self.details.scattered_devices;
+        let has_device = named.len() >= NAMED_DEVICES_MAX || named.contains(device);
+        let range = self.details.marked_range?;
+        (has_device && range.last_time >= time).then_some(range)
+    }
+
+    /// Records a marked document whose readings have this time.
+    pub(super) fn add_marked(&mut self, row: &Row, time: i64) {
+        let last_time = time.min(row.received_at.cast_signed());
+        let range = self.details.marked_range.get_or_insert(MarkedRange {
+            first_id: row.id,
+            last_id: row.id,
+            last_time,
+        });
+        range.last_id = range.last_id.max(row.id);
+        range.last_time = range.last_time.max(last_time);
         if self.details.scattered_devices.len() < NAMED_DEVICES_MAX {
             let device = readings::topic(row, self).into_owned();
             self.details.scattered_devices.insert(device);
@@ -455,6 +485,16 @@ mod tests {
         let first_day: Vec<_> = (0..4).map(|device| count_unmarked(device, NOW)).collect();
         assert_eq!(first_day, [40, 40, 20, 0]);
         assert_eq!(count_unmarked(0, NOW + DAY), 40);
+    }
+
+    #[test]
+    fn a_clock_in_another_time_zone_loses_only_its_first_reading() {
+        let mut clocks = Clocks::default();
+        let marks = [0, 10_000, 20_000].map(|elapsed| {
+            let times = [NOW - DAY / 4 + elapsed, NOW + elapsed];
+            clocks.must_mark(0, times, NARROW, &mut no_space(0))
+        });
+        assert_eq!(marks, [true, false, false]);
     }
 
     #[test]

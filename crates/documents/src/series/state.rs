@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::alerts::AlertState;
 use super::limits::EarlierLimits;
 use super::reading_rule::{ReadingRule, RuleHistory};
+use super::scattered::MarkedRange;
 
 /// The number of earlier values of `time_fields` that are kept. Queries need them when they compute
 /// their result from old documents instead of rollups.
@@ -67,6 +68,8 @@ pub(super) struct Details {
     /// Some devices of such documents.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) scattered_devices: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) marked_range: Option<MarkedRange>,
     /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
     /// The earliest and the latest time of a reading.
@@ -135,6 +138,7 @@ impl State {
         self.details.time_fields = vec![(0, settings.time_fields.clone())];
         self.details.skips_repeats = settings.drops_repeats;
         self.details.scattered_devices.clear();
+        self.details.marked_range = None;
         if let Some(rules) = &settings.rules {
             self.details.scattered_after = Some(last_id);
             self.details.rules.replace(rules, last_id);
@@ -159,6 +163,7 @@ impl State {
         self.details
             .scattered_devices
             .clone_from(&source.details.scattered_devices);
+        self.details.marked_range = source.details.marked_range;
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
         self.details

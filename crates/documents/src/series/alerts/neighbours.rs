@@ -5,6 +5,7 @@
 //! limit, the last readings of the rollups are used instead.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 
 use super::table::sql_list;
 use crate::Error;
@@ -14,7 +15,7 @@ use crate::series::summary::{CLOCK_AHEAD_MS_MAX, Reading, Resolution, Summary};
 use crate::series::tables::{
     self, LATEST_COLUMNS, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LIST, Tables,
 };
-use crate::series::{readings, repeats, scattered};
+use crate::series::{readings, repeats};
 
 /// Stands for the number of a series that does not exist.
 pub(super) const NO_SERIES: i64 = 0;
@@ -83,6 +84,7 @@ pub(super) fn read(
         rows_left: SEARCHED_ROWS_MAX,
     };
     search.read_uncounted(&mut lookups)?;
+    search.read_marked(&mut lookups)?;
     search.rows_left = SEARCHED_ROWS_MAX;
     search.read_rollups(&mut lookups)?;
 
@@ -252,24 +254,43 @@ pub(super) fn read_latest(
 }
 
 impl Search<'_, '_> {
-    /// Searches the documents that alerts have evaluated, and that may be in no rollup.
+    /// Searches the documents that alerts have evaluated, and that no rollup includes yet.
     fn read_uncounted(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
-        let first_id = lookups.iter().map(|lookup| lookup.first_id()).min();
-        let last = self
-            .state
-            .alerts()
-            .map_or(0, |alerts| alerts.checked_id.cast_signed());
-        let may_need_marked = lookups
-            .iter()
-            .any(|lookup| scattered::may_follow(self.state, lookup.earliest(), last / 1000));
-        let included_id = if may_need_marked {
-            0
-        } else {
-            self.state.counted_id
+        let checked_id = self.state.alerts().map_or(0, |alerts| alerts.checked_id);
+        self.read_by_arrival(lookups, self.state.counted_id + 1..=checked_id)
+    }
+
+    /// Searches the documents that were left out of the rollups for lack of disk space.
+    fn read_marked(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
+        let mut range = None;
+        let mut affected = Vec::new();
+        for lookup in lookups {
+            if let Some(marked) = self.state.marked_since(lookup.topic, lookup.earliest()) {
+                range = Some(marked);
+                affected.push(&mut **lookup);
+            }
+        }
+        let Some(range) = range else {
+            return Ok(());
         };
+        let first_kept_id = tables::first_id(self.tables)?;
+        for lookup in &mut affected {
+            lookup.is_incomplete |=
+                first_kept_id > lookup.first_id().max(range.first_id.cast_signed());
+        }
+        self.read_by_arrival(&mut affected, range.first_id..=range.last_id)
+    }
+
+    /// Adds the readings in a range of documents that are not earlier than the needed ones.
+    fn read_by_arrival(
+        &mut self,
+        lookups: &mut [&mut Lookup<'_>],
+        ids: RangeInclusive<u64>,
+    ) -> Result<(), Error> {
+        let first_id = lookups.iter().map(|lookup| lookup.first_id()).min();
         let range = IdRange {
-            first: first_id.unwrap_or(0).max(included_id.cast_signed() + 1),
-            last,
+            first: first_id.unwrap_or(0).max(ids.start().cast_signed()),
+            last: ids.end().cast_signed(),
             topics: lookups.iter().map(|lookup| lookup.topic).collect(),
         };
         if range.first > range.last {
