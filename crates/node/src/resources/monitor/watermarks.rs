@@ -337,7 +337,7 @@ const BUFFER_BYTES: u64 = 32 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Takes readings and reviews the backlogs until the sender of `stop` is dropped.
+/// Takes readings, limits unacknowledged deliveries and reviews the backlogs until the sender of `stop` is dropped.
 ///
 /// This needs its own thread. A task would wait for a turn of every flooding connection, and in
 /// that time they can fill a small disk.
@@ -351,6 +351,7 @@ pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
                 return;
             }
             check_now(node);
+            super::unacked::adjust_limits(node);
             if reading_count > 1 && node.alarms.is_near_limit() {
                 replica_pressure::apply_to_all_shards(node);
             }
@@ -367,7 +368,6 @@ pub(crate) async fn watch(node: Arc<Node>) {
         let task_node = Arc::clone(&node);
         let check_task = tokio::task::spawn_blocking(move || {
             adjust_memory_limits(&task_node);
-            super::unacked::adjust_limits(&task_node);
             if !task_node.alarms.is_raised(Alarm::Memory) {
                 return UncommittedMonitor::default();
             }
