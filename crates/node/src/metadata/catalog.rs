@@ -80,6 +80,8 @@ pub struct Catalog {
     pub silences: Section<2, Value>,
     /// The backlogs of each virtual host that are blocked for disk space outside their messages.
     pub(crate) blocked_backlogs: Section<1, Vec<StoredBlock>>,
+    /// The headroom of the members for whose disks backlogs are blocked, by [`cluster::node_key`].
+    pub(crate) short_disks: Section<1, u64>,
 }
 
 impl Catalog {
@@ -214,7 +216,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 26] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 27] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.deleted_default_users),
@@ -242,6 +244,7 @@ impl Catalog {
             ("open-alert", &mut self.open_alerts),
             ("silence", &mut self.silences),
             ("blocked-backlogs", &mut self.blocked_backlogs),
+            ("short-disk", &mut self.short_disks),
         ]
     }
 }

@@ -7,6 +7,7 @@ mod body_cache;
 pub(crate) mod journal;
 mod pace;
 pub(crate) mod replica_pressure;
+pub(crate) mod short_disks;
 mod snapshot_throttle;
 mod stages;
 pub(crate) mod stored_blocks;

@@ -58,10 +58,11 @@ def findings(node, kind):
     return [one for one in node.api().get("doctor")["findings"] if one["kind"] == kind]
 
 
-def has_stored_block(node):
+def has_stored(node, section):
+    """Whether the node's journal has an entry of that section of the catalog."""
     for path in node.data.iterdir():
         with contextlib.suppress(FileNotFoundError):
-            if path.name.startswith(("segment-", "checkpoint-")) and b"blocked-backlogs" in path.read_bytes():
+            if path.name.startswith(("segment-", "checkpoint-")) and section in path.read_bytes():
                 return True
     return False
 
@@ -281,7 +282,7 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
             until(lambda: not any(one["backlog"] for one in node.api().get("collections/%2F")), "the documents")
 
         flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
-        until(lambda: has_stored_block(node), "the stored block")
+        until(lambda: has_stored(node, b"blocked-backlogs"), "the stored block")
         for _ in range(2):
             node.stop()
             node.start()
@@ -310,7 +311,7 @@ def test_a_queue_that_keeps_transactions_on_disk_stays_blocked_after_a_restart(s
             return conn.read().name == "tx.commit-ok"
 
         assert not all(is_committed() for _ in range(1000))
-        until(lambda: has_stored_block(node), "the stored block")
+        until(lambda: has_stored(node, b"blocked-backlogs"), "the stored block")
         node.stop()
         node.start()
         publisher = node.amqp(confirms=True)
@@ -461,7 +462,7 @@ def test_the_next_leader_keeps_the_block_of_a_collection_only_while_it_holds(tmp
             return Publisher(node).conn
 
         flood(Publisher(first).conn, "amq.topic", "t", body, wait_until_stored)
-        until(lambda: has_stored_block(second), "the stored block")
+        until(lambda: has_stored(second, b"blocked-backlogs"), "the stored block")
         conn = move_to(second)
         assert flood(conn, "amq.topic", "t", body) == ("low on disk: collection 'readings' is using up the space", 0)
         put_rule(second, "readings", topic="t", max_documents=2)
@@ -481,6 +482,21 @@ def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):
         # The follower's limit was not stored, so it now has space.
         follower.start()
         publisher.conn.expect(1, "basic.ack")
+
+
+def test_nodes_that_restart_remember_the_short_disk_of_one_that_is_down(tmp_path):
+    with SmallDisks(tmp_path, [200] * 3) as cluster:
+        leader, [fullest, other] = cluster.leader(), cluster.followers()
+        declare(leader)
+        leave_headroom(fullest, 64, 20)
+        assert "queue 'q'" in flood(Publisher(leader).conn, "", "q")[0]
+        until(lambda: all(has_stored(node, b"short-disk") for node in (leader, other)), "the stored report")
+        for node in fullest, other, leader:
+            node.stop()
+        leader.start()
+        other.start()
+        reason, count = flood(Publisher(cluster.leader()).conn, "", "q")
+        assert "queue 'q'" in reason and count * len(BODY) < 8 * MIB
 
 
 @pytest.mark.parametrize("route, body", [("q/import", line(BODY.decode())), ("source/copy", {"to": "q", "count": 1})],

@@ -5,6 +5,7 @@
 //! as long as they are a majority. Memory is reported only once backlogs can be blocked for it,
 //! because most of it is usually taken by the node's own clients.
 
+use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
+use super::short_disks;
 use super::snapshot_throttle::SnapshotThrottle;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
@@ -137,6 +139,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
     let mut sending = JoinSet::new();
     let mut throttle = SnapshotThrottle::default();
     let mut reports_memory = false;
+    let mut recalled = BTreeSet::new();
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
         let waiters = std::mem::take(&mut *node.alarms.report_waiters.lock());
@@ -149,6 +152,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             node.journal.counters().bytes,
         );
         let live_nodes = cluster.view().live_nodes.clone();
+        short_disks::recall(&node, cluster.local_id(), &mut recalled);
         review_reports(&node, &live_nodes, write_charge_factor);
         reports_memory = match pressure.memory {
             Stage::Blocking { .. } => true,
