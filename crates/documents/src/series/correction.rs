@@ -359,6 +359,7 @@ impl Corrector<'_, '_> {
                 run.times = Bounds::ALL;
                 run.numbers = Bounds::ALL;
                 self.state.reinterpret(settings, position.last_id);
+                self.state.forget_marks(position.deleted_id);
                 self.state.counted_id = self.state.counted_id.min(position.deleted_id);
                 self.state.replay_id = 0;
             }

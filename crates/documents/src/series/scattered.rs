@@ -81,6 +81,8 @@ struct Clock {
     times: [i64; 2],
     /// When the last reading arrived.
     arrival: i64,
+    /// The time and the arrival of the last reading, even if it was not the first of its quarter hour.
+    previous: [i64; 2],
     /// How the first reading of the last quarter hour followed the previous one.
     step: Step,
     was_marked: bool,
@@ -89,13 +91,15 @@ struct Clock {
     used_share_bytes: u64,
 }
 
-/// The range of the documents that were marked since the last rebuild.
+/// The range of the marked documents that no rebuild has counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MarkedRange {
     pub(super) first_id: u64,
     pub(super) last_id: u64,
     /// The latest time of their readings, but no later than their arrival.
     last_time: i64,
+    /// Whether some had expired at a rebuild, which has forgotten their devices.
+    has_any_device: bool,
 }
 
 /// The readings of a document.
@@ -234,19 +238,20 @@ impl Clocks {
             return Step::Backlog;
         };
         let [last, _] = clock.times;
-        let last_offset = last.saturating_sub(clock.arrival);
-        let drift = time.saturating_sub(arrival).abs_diff(last_offset);
-        let elapsed = arrival.abs_diff(clock.arrival);
+        let previous = std::mem::replace(&mut clock.previous, [time, arrival]);
         if time.div_euclid(QUARTER_HOUR_MS) == last.div_euclid(QUARTER_HOUR_MS) {
             // The first reading of a clock in another time zone looks like the start of a backlog.
-            let is_steady =
-                clock.step == Step::Backlog && elapsed >= STEADY_MS_MIN && drift <= elapsed / 2;
+            let is_steady = clock.step == Step::Backlog
+                && (keeps_pace([last, clock.arrival], [time, arrival])
+                    || keeps_pace(previous, [time, arrival]));
             return if is_steady {
                 Step::Steady
             } else {
                 Step::SameQuarterHour
             };
         }
+        let drift = drift_ms([last, clock.arrival], [time, arrival]);
+        let elapsed = arrival.abs_diff(clock.arrival);
         clock.arrival = arrival;
 
         self.broken_count -= usize::from(clock.is_broken());
@@ -298,6 +303,7 @@ impl Clocks {
         let clock = Clock {
             times: [time; 2],
             arrival,
+            previous: [time, arrival],
             step: Step::Backlog,
             was_marked: false,
             jumps: 0,
@@ -325,6 +331,18 @@ impl Clock {
     fn is_broken(&self) -> bool {
         self.jumps >= JUMPS_MIN
     }
+}
+
+/// Returns how much a clock's offset has changed between two readings, each with its time and its arrival.
+fn drift_ms(earlier: [i64; 2], later: [i64; 2]) -> u64 {
+    let offset = |[time, arrival]: [i64; 2]| time.saturating_sub(arrival);
+    offset(later).abs_diff(offset(earlier))
+}
+
+fn keeps_pace(earlier: [i64; 2], later: [i64; 2]) -> bool {
+    let [[_, earlier_arrival], [_, later_arrival]] = [earlier, later];
+    let elapsed = later_arrival.abs_diff(earlier_arrival);
+    elapsed >= STEADY_MS_MIN && drift_ms(earlier, later) <= elapsed / 2
 }
 
 /// Adds the field `_scattered_time` to a document.
@@ -357,9 +375,22 @@ impl State {
     /// Returns the marked documents, if one of them may have a reading of the device from `time` on.
     pub(super) fn marked_since(&self, device: &str, time: i64) -> Option<MarkedRange> {
         let named = &self.details.scattered_devices;
-        let has_device = named.len() >= NAMED_DEVICES_MAX || named.contains(device);
         let range = self.details.marked_range?;
+        let has_device =
+            range.has_any_device || named.len() >= NAMED_DEVICES_MAX || named.contains(device);
         (has_device && range.last_time >= time).then_some(range)
+    }
+
+    /// Begins a rebuild, which counts the marked documents after `deleted_id`. Alerts must still know
+    /// that the earlier ones are missing.
+    pub(super) fn forget_marks(&mut self, deleted_id: u64) {
+        self.details.scattered_devices.clear();
+        let range = &mut self.details.marked_range;
+        range.take_if(|range| range.first_id > deleted_id);
+        if let Some(range) = range {
+            range.last_id = range.last_id.min(deleted_id);
+            range.has_any_device = true;
+        }
     }
 
     /// Records a marked document whose readings have this time.
@@ -369,6 +400,7 @@ impl State {
             first_id: row.id,
             last_id: row.id,
             last_time,
+            has_any_device: false,
         });
         range.last_id = range.last_id.max(row.id);
         range.last_time = range.last_time.max(last_time);
@@ -495,6 +527,12 @@ mod tests {
             clocks.must_mark(0, times, NARROW, &mut no_space(0))
         });
         assert_eq!(marks, [true, false, false]);
+
+        let after_backlog = [[0, 0], [60_000, 0], [70_000, 10_000]].map(|[time, elapsed]| {
+            let times = [NOW - DAY / 4 + time, NOW + elapsed];
+            clocks.must_mark(1, times, NARROW, &mut no_space(0))
+        });
+        assert_eq!(after_backlog, [true, true, false]);
     }
 
     #[test]

@@ -137,8 +137,6 @@ impl State {
     pub(super) fn reinterpret(&mut self, settings: &Settings, last_id: u64) {
         self.details.time_fields = vec![(0, settings.time_fields.clone())];
         self.details.skips_repeats = settings.drops_repeats;
-        self.details.scattered_devices.clear();
-        self.details.marked_range = None;
         if let Some(rules) = &settings.rules {
             self.details.scattered_after = Some(last_id);
             self.details.rules.replace(rules, last_id);

@@ -317,6 +317,31 @@ fn an_excursion_among_deleted_documents_is_approximate(store: &Store) {
     assert_eq!((one.end, one.approximate), (Some(START + 2), true));
 }
 
+test_on_both_sinks!(a_split_among_deleted_documents_does_not_erase_an_excursion);
+fn a_split_among_deleted_documents_does_not_erase_an_excursion(store: &Store) {
+    let mut collection = Collection::new(store, Condition::Below(2.0), 300);
+    let value = |minute| if minute < 14 { -1 } else { 4 };
+    let readings: Vec<_> = (0..15)
+        .map(|minute| (1, START + minute * MINUTE, value(minute)))
+        .collect();
+    collection.append(NOW, &readings);
+    let nothing = Retention {
+        documents_max: Some(0),
+        ..Retention::default()
+    };
+    collection
+        .series()
+        .trim_documents(nothing, u64::MAX)
+        .unwrap();
+    collection.append(NOW, &[(1, START + 6 * MINUTE + 1, 4)]);
+    let excursions = collection.excursions();
+    let found: Vec<_> = excursions
+        .iter()
+        .map(|one| (one.start, one.end, one.approximate))
+        .collect();
+    assert_eq!(found, [(START, Some(START + 14 * MINUTE), true)]);
+}
+
 test_on_both_sinks!(a_silence_needs_its_whole_length_of_coverage);
 fn a_silence_needs_its_whole_length_of_coverage(store: &Store) {
     let mut collection = Collection::new(store, Condition::SilentSeconds(600), 0);

@@ -360,18 +360,40 @@ impl<'a> Check<'a> {
         })
     }
 
+    /// Keeps an excursion whole if a part of it would be too short. That part may only seem so, because
+    /// some of its readings could not be read.
+    fn rejoin_doubtful_parts(&mut self, spans: &mut Vec<Span>, alerts: &mut AlertState) {
+        let definition = self.definition;
+        for run in self.runs.iter_mut().filter(|run| run.is_excursion) {
+            let positions = run.span.positions_of_parts(spans);
+            if let Some(parts @ [first, rest @ ..]) = spans.get(positions.clone())
+                && !rest.is_empty()
+                && !parts.iter().all(|part| part.lasts(definition.for_seconds))
+            {
+                let whole = rest
+                    .iter()
+                    .fold(*first, |whole, part| whole.join(part, definition.condition));
+                spans.splice(positions, [whole]);
+                run.is_approximate = true;
+                run.revision = alerts.next_revision();
+            }
+        }
+    }
+
     /// Returns the runs after the new readings, whether they have changed or not.
-    fn apply(self, lookup: &Lookup<'_>, alerts: &mut AlertState) -> Vec<Run> {
-        let spans = self.find_spans(&lookup.neighbours);
+    fn apply(mut self, lookup: &Lookup<'_>, alerts: &mut AlertState) -> Vec<Run> {
+        let mut spans = self.find_spans(&lookup.neighbours);
+        if lookup.is_incomplete {
+            self.rejoin_doubtful_parts(&mut spans, alerts);
+        }
         let seconds = self.definition.for_seconds;
         let mut runs = Vec::new();
         let mut continued = HashMap::new();
         for run in self.runs {
             // A run that is split continues as the last of its parts that is long enough.
-            let from = spans.partition_point(|span| run.span.first.supersedes(span.last));
-            let to = spans.partition_point(|span| !span.first.supersedes(run.span.last));
-            let index =
-                (from..to).max_by_key(|index| spans.get(*index).map(|span| span.lasts(seconds)));
+            let parts = run.span.positions_of_parts(&spans);
+            let from = parts.start;
+            let index = parts.max_by_key(|index| spans.get(*index).map(|span| span.lasts(seconds)));
             // An interrupted transfer can leave two rows for one run.
             if let Some(mut duplicate) = continued.insert(index.unwrap_or(from), run) {
                 duplicate.cancel(alerts);

@@ -1,5 +1,7 @@
 //! The readings that stand for a run, and its duration.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::definition::Condition;
@@ -88,6 +90,26 @@ impl Span {
         if condition.is_beyond(reading.value, self.peak.value) {
             self.peak = reading;
         }
+    }
+
+    /// Appends a later span, as if no reading in range were between them.
+    pub(super) fn join(mut self, later: &Self, condition: Condition) -> Self {
+        for reading in [later.first, later.peak, later.last] {
+            self.extend(reading, condition, || false);
+        }
+        Self {
+            end: later.end,
+            stop: later.stop,
+            step: self.step.or(later.step),
+            ..self
+        }
+    }
+
+    /// Returns the positions of those sorted spans that overlap this one.
+    pub(super) fn positions_of_parts(&self, spans: &[Self]) -> Range<usize> {
+        let from = spans.partition_point(|span| self.first.supersedes(span.last));
+        let to = spans.partition_point(|span| !span.first.supersedes(self.last));
+        from..to
     }
 
     pub(super) fn readings(&self) -> impl Iterator<Item = Reading> {
