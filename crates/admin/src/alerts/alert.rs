@@ -87,6 +87,9 @@ pub(crate) struct Details {
     /// The reading that was furthest beyond the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     peak: Option<f64>,
+    /// Present if the times of the excursion are not exact.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    approximate: Option<bool>,
     /// When the alert's silence ends, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) silenced_until: Option<u64>,
@@ -172,6 +175,7 @@ impl Alert {
                 topic: Some(excursion.topic),
                 field: excursion.field,
                 peak: excursion.peak,
+                approximate: excursion.approximate.then_some(true),
                 ..Details::default()
             },
         }
@@ -346,8 +350,13 @@ fn describe(collection: &str, excursion: &Excursion) -> String {
         ),
         None => format!("has been {state} since {start}{peak}"),
     };
+    let remark = if excursion.approximate && !excursion.withdrawn {
+        " The times are approximate."
+    } else {
+        ""
+    };
     format!(
-        "Alert {} of collection {}: {subject} {problem}.",
+        "Alert {} of collection {}: {subject} {problem}.{remark}",
         quoted(&excursion.alert),
         quoted(collection)
     )
