@@ -188,7 +188,11 @@ test('limits are set, shown with their use, and cleared', async ({ page, broker,
   await open('#/limits');
   await button(page, 'Set virtual host limits').click();
   await page.getByLabel('Max queues').fill('10');
-  await page.getByLabel('Max bytes').fill('1048576');
+  await page.getByLabel('Max bytes').pressSequentially('1GB');
+  await button(page, 'Save limits').click();
+  await expect(page.locator('input:invalid')).toHaveCount(1);
+  await page.getByLabel('Max bytes').press('Backspace');
+  await page.getByLabel('Max bytes').pressSequentially('1048576');
   await submit(page, 'Save limits');
   await expect(page.getByRole('table', { name: 'virtual host limits' })).toContainText('2 of 10');
   await expect(page.getByRole('table', { name: 'virtual host limits' })).toContainText('B of 1 MiB');

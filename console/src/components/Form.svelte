@@ -31,9 +31,19 @@
       isBusy = false;
     }
   }
+
+  /** A browser drops the letters that are typed into a number field, so "1GB" would be saved as 1. */
+  function refuseUnits({ target, data, inputType }: InputEvent): void {
+    if (!(target instanceof HTMLInputElement) || target.type !== 'number') return;
+    if (data && /[^\d\s.,+\-e]/i.test(data)) {
+      target.setCustomValidity('Delete the value, and enter a number without a unit, such as 1000000.');
+    } else if (inputType.startsWith('delete') || target.value === '') {
+      target.setCustomValidity('');
+    }
+  }
 </script>
 
-<form class="stack" onsubmit={submit} oninput={() => (error = '')} aria-busy={isBusy}>
+<form class="stack" onsubmit={submit} onbeforeinput={refuseUnits} oninput={() => (error = '')} aria-busy={isBusy}>
   {@render children?.()}
   {#if error}<p class="notice lost" role="alert" {@attach (notice) => void notice.scrollIntoView({ block: 'nearest' })}>
       {visible(error, true)}
