@@ -72,7 +72,13 @@ fn entry_for_disk(node: &Node, stored: Option<u64>) -> Option<u64> {
         return None;
     }
     match node.alarms.pressure.lock().disk {
-        Stage::Blocking { headroom_bytes } => stored.or(Some(headroom_bytes)),
+        Stage::Blocking { headroom_bytes } => {
+            // The entry may be lower than the headroom, so that it is not rewritten for every segment.
+            let acceptable = headroom_bytes / 2..=headroom_bytes + headroom_bytes / 16;
+            stored
+                .filter(|bytes| acceptable.contains(bytes))
+                .or(Some(headroom_bytes))
+        }
         Stage::Throttling => stored,
         Stage::Normal => None,
     }
