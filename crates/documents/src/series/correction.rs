@@ -349,6 +349,8 @@ impl Corrector<'_, '_> {
                 return Ok(Step::DeleteDocuments { after });
             }
             Action::DeleteSeries(selection) => {
+                let deleted_id = &mut self.state.details.series_deleted_id;
+                *deleted_id = (*deleted_id).max(Some(selection.last_id));
                 run.times = selection.times();
                 selection.for_each_series(self.tables, &mut |number| {
                     run.numbers.include(number);

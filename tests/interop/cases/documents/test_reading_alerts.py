@@ -337,6 +337,17 @@ def test_a_restore_has_a_deleted_series_that_a_repeat_brought_back(node, tmp_pat
     assert [one["count"] for one in own.api().get(AT, field="celsius", step="1d")] == [1]
 
 
+def test_a_late_reading_does_not_erase_an_excursion_whose_rollups_were_deleted(node):
+    own = start(node, alerts=[WARM | {"for_seconds": 1800}])
+    send(own, by_minute("a", [12] * 60 + [4]))
+    until(lambda: excursions(own.api()))
+    correct(own.api(), DELETE_SERIES, {"from": at(15), "to": at(285)})
+    send(own, by_minute("a", [4], first=152))
+    documents(own.api())
+    found = own.api().get(f"{AT}/excursions")["excursions"]
+    assert [(one["start"], one["end"], one["approximate"]) for one in found] == [(at(0), at(300), True)]
+
+
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):
     alerts = [WARM | {"for_seconds": 0}]
     own = start(node, {"alert_url": receiver.url}, time_field="misspelt", alerts=alerts)

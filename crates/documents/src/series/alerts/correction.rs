@@ -290,7 +290,7 @@ struct Successor {
 impl Successor {
     fn among(lookup: Lookup<'_>, run: &Run, distance_ms: i64) -> Self {
         let end = run.span.end.unwrap_or(run.span.last);
-        let is_uncertain = lookup.is_incomplete || !has_found(&lookup, run.span.last);
+        let is_uncertain = lookup.is_incomplete || !lookup.has_found(run.span.last);
         let reading = lookup
             .neighbours
             .into_iter()
@@ -341,20 +341,10 @@ fn earliest_time(row: &Row, state: &State) -> i64 {
     time.min(row.id.cast_signed() / 1000)
 }
 
-/// Whether a lookup has a reading, or the one that it repeats. Repeats are in no rollup.
-fn has_found(lookup: &Lookup<'_>, reading: Reading) -> bool {
-    lookup.neighbours.iter().any(|found| {
-        Reading {
-            id: reading.id,
-            ..*found
-        } == reading
-    })
-}
-
 /// Removes the deleted readings from a run's span.
 fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
     // A rebuild or a deletion of series can have moved or removed the rollups that lead to its readings.
-    let is_missing = |own: Reading| !run.has_lost(own) && !has_found(&lookup, own);
+    let is_missing = |own: Reading| !run.has_lost(own) && !lookup.has_found(own);
     let is_incomplete =
         run.follows_device_time() && (lookup.is_incomplete || run.span.readings().any(is_missing));
     let is_exact = run.follows_device_time() && !is_incomplete;

@@ -185,7 +185,7 @@ impl Evaluator {
             return Ok(());
         };
         for (check, lookup) in checks.into_iter().zip(&lookups) {
-            runs.extend(check.apply(lookup, alerts));
+            runs.extend(check.apply(lookup, state.details.series_deleted_id, alerts));
         }
         streak::apply_all(streaks, &mut runs, alerts);
         uploads::apply_all(tables, uploads, &mut runs, alerts)?;
@@ -360,15 +360,25 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Keeps an excursion whole if a part of it would be too short. That part may only seem so, because
-    /// some of its readings could not be read.
-    fn rejoin_doubtful_parts(&mut self, spans: &mut Vec<Span>, alerts: &mut AlertState) {
+    /// Keeps an excursion whole if a part of it would be too short, and some of its readings may be
+    /// missing: they could not be read, or a correction has deleted or moved the rollups that lead to them.
+    fn rejoin_doubtful_parts(
+        &mut self,
+        spans: &mut Vec<Span>,
+        lookup: &Lookup<'_>,
+        series_deleted_id: Option<u64>,
+        alerts: &mut AlertState,
+    ) {
         let definition = self.definition;
         for run in self.runs.iter_mut().filter(|run| run.is_excursion) {
+            let may_be_missing = |own: Reading| {
+                Some(own.id.cast_unsigned()) <= series_deleted_id || !lookup.has_found(own)
+            };
             let positions = run.span.positions_of_parts(spans);
             if let Some(parts @ [first, rest @ ..]) = spans.get(positions.clone())
                 && !rest.is_empty()
                 && !parts.iter().all(|part| part.lasts(definition.for_seconds))
+                && (lookup.is_incomplete || run.span.readings_out_of_range().any(may_be_missing))
             {
                 let whole = rest
                     .iter()
@@ -381,11 +391,14 @@ impl<'a> Check<'a> {
     }
 
     /// Returns the runs after the new readings, whether they have changed or not.
-    fn apply(mut self, lookup: &Lookup<'_>, alerts: &mut AlertState) -> Vec<Run> {
+    fn apply(
+        mut self,
+        lookup: &Lookup<'_>,
+        series_deleted_id: Option<u64>,
+        alerts: &mut AlertState,
+    ) -> Vec<Run> {
         let mut spans = self.find_spans(&lookup.neighbours);
-        if lookup.is_incomplete {
-            self.rejoin_doubtful_parts(&mut spans, alerts);
-        }
+        self.rejoin_doubtful_parts(&mut spans, lookup, series_deleted_id, alerts);
         let seconds = self.definition.for_seconds;
         let mut runs = Vec::new();
         let mut continued = HashMap::new();

@@ -168,6 +168,16 @@ impl<'a> Lookup<'a> {
         self.ranges.insert((from, to));
     }
 
+    /// Whether the neighbours include a reading, or the one that it repeats. Repeats are in no rollup.
+    pub(super) fn has_found(&self, reading: Reading) -> bool {
+        self.neighbours.iter().any(|found| {
+            Reading {
+                id: reading.id,
+                ..*found
+            } == reading
+        })
+    }
+
     fn earliest(&self) -> i64 {
         let wanted = self.successors.iter().chain(&self.ranges);
         wanted.map(|(from, _)| *from).min().unwrap_or(0)
