@@ -340,6 +340,13 @@ fn a_split_among_deleted_documents_does_not_erase_an_excursion(store: &Store) {
         .map(|one| (one.start, one.end, one.approximate))
         .collect();
     assert_eq!(found, [(START, Some(START + 14 * MINUTE), true)]);
+
+    // These readings leave no room for a part of five minutes.
+    let backlog: Vec<_> = (0..13)
+        .map(|minute| (1, START + minute * MINUTE + 2, 4))
+        .collect();
+    collection.append(NOW, &backlog);
+    assert!(collection.excursions().is_empty());
 }
 
 test_on_both_sinks!(a_silence_needs_its_whole_length_of_coverage);

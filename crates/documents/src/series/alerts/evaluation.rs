@@ -360,7 +360,7 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Keeps an excursion whole if a part of it would be too short, and some of its readings may be
+    /// Keeps a run whole if a part of it may only seem too short, because some of its readings may be
     /// missing: they could not be read, or a correction has deleted or moved the rollups that lead to them.
     fn rejoin_doubtful_parts(
         &mut self,
@@ -370,14 +370,18 @@ impl<'a> Check<'a> {
         alerts: &mut AlertState,
     ) {
         let definition = self.definition;
-        for run in self.runs.iter_mut().filter(|run| run.is_excursion) {
+        for run in &mut self.runs {
             let may_be_missing = |own: Reading| {
                 Some(own.id.cast_unsigned()) <= series_deleted_id || !lookup.has_found(own)
             };
+            let readings = &self.series.readings;
+            let is_doubtful =
+                |part| may_last_longer(part, &run.span, readings, definition.for_seconds);
             let positions = run.span.positions_of_parts(spans);
+            // Later readings may still make a part of a short run long enough.
             if let Some(parts @ [first, rest @ ..]) = spans.get(positions.clone())
                 && !rest.is_empty()
-                && !parts.iter().all(|part| part.lasts(definition.for_seconds))
+                && (!run.is_excursion || parts.iter().any(is_doubtful))
                 && (lookup.is_incomplete || run.span.readings_out_of_range().any(may_be_missing))
             {
                 let whole = rest
@@ -439,6 +443,22 @@ impl<'a> Check<'a> {
         }
         runs
     }
+}
+
+/// Whether a part of a stored run is too short, but has room for unknown readings that would make it long
+/// enough. `readings` are the new ones, which have split the run.
+fn may_last_longer(part: &Span, run: &Span, readings: &[Reading], seconds: u64) -> bool {
+    let earlier_count = readings.partition_point(|own| part.first.supersedes(*own));
+    let previous = readings.get(..earlier_count).and_then(<[Reading]>::last);
+    let start = match previous {
+        Some(previous) if previous.supersedes(run.first) => previous.time,
+        Some(_) | None => part.first.time,
+    };
+    let end = match part.end {
+        Some(end) if run.last.supersedes(end) => end.time,
+        Some(_) | None => part.last.time,
+    };
+    !part.lasts(seconds) && (end - start) / 1000 >= seconds.cast_signed()
 }
 
 /// Returns the topics of the runs that have not ended before `time`. Returns `None` if there are
