@@ -484,17 +484,6 @@ def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):
         publisher.conn.expect(1, "basic.ack")
 
 
-def test_a_follower_that_stops_near_its_limit_blocks_a_growing_queue(tmp_path):
-    with SmallDisks(tmp_path, [200] * 3) as cluster:
-        leader, follower = cluster.leader(), cluster.followers()[0]
-        declare(leader)
-        # This is in the stage in which publishers are only throttled.
-        leave_headroom(follower, 200, 90)
-        follower.stop()
-        reason, count = flood(Publisher(leader).conn, "", "q")
-        assert "queue 'q'" in reason and count * len(BODY) < 90 * MIB
-
-
 def test_nodes_that_restart_remember_the_short_disk_of_one_that_is_down(tmp_path):
     with SmallDisks(tmp_path, [200] * 3) as cluster:
         leader, [fullest, other] = cluster.leader(), cluster.followers()

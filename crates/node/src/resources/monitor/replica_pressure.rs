@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 
 use super::short_disks;
 use super::snapshot_throttle::SnapshotThrottle;
-use super::stages::disk_margins;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
@@ -208,16 +207,10 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
 
 /// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
 fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
-    let limit = node.alarms.usage().disk_free_limit;
     let mut reports = node.alarms.replica_pressure.lock();
     reports.retain(|id, replica| {
         if !live_nodes.contains(id) && replica.received_at.elapsed() < ABSENCE_MAX {
             replica.renewed_at = Instant::now();
-            // The node cannot report that the backlogs have brought it to the next stage.
-            if replica.pressure.disk == Stage::Throttling {
-                let headroom_bytes = disk_margins(node, limit).blocking;
-                replica.pressure.disk = Stage::Blocking { headroom_bytes };
-            }
         }
         replica.renewed_at.elapsed() < REPORT_LIFETIME
     });

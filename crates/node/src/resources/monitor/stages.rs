@@ -1,9 +1,6 @@
 //! The levels of memory use and free disk space at which throttling and blocking begin.
 
-use menzil_base::host::resources;
 use menzil_core::Stage;
-
-use crate::driver::Node;
 
 /// The most that `disk_free_limit` adds to the margin above itself.
 const LIMIT_SHARE_BYTES_MAX: u64 = 512 << 20;
@@ -57,10 +54,4 @@ impl Margins {
             Stage::Normal
         }
     }
-}
-
-/// Returns the margins of this node's disk above `limit`.
-pub(super) fn disk_margins(node: &Node, limit: u64) -> Margins {
-    let volume_bytes = resources::volume_bytes(&node.settings.data_dir).unwrap_or(u64::MAX);
-    Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes)
 }

@@ -15,7 +15,7 @@ use menzil_base::log;
 use menzil_core::{Pressure, Stage};
 
 use super::backlogs::{BacklogMonitor, arriving_bytes};
-use super::stages::{Margins, disk_margins};
+use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
 use super::{pace, replica_pressure};
@@ -155,6 +155,10 @@ pub fn measure_disk_now(node: &Node) -> (Stage, u64) {
         disk_stage(node, free_bytes, limit, Stage::Normal),
         free_bytes.unwrap_or(u64::MAX).saturating_sub(kept_bytes),
     )
+}
+
+fn disk_margins(node: &Node, limit: u64) -> Margins {
+    Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes(node))
 }
 
 /// Returns how far above `disk_free_limit` publishers begin to be throttled.
