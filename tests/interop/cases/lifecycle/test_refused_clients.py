@@ -274,8 +274,8 @@ def test_a_temporary_redirection_executes_the_input_and_expires_no_session(start
     api.put("queues/%2F/q", {"durable": True})
     api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "a"})
     client = server.mqtt("online", 5, **session(EXPIRY_SECONDS))
-    for _ in range(50):
-        client.publish("a", b"x", 0)
+    # Fifty small writes exceed the congestion window, so some could still be in the client's kernel at the reload.
+    client.sock.sendall(rawmqtt.packet(0x30, b"\0\1a\0x") * 50)
     server.mqtt("offline", 5, **session(EXPIRY_SECONDS)).disconnect()
     server.reload('mqtt_redirect = "temporary"\nmqtt_server_reference = "127.0.0.1:1"\n')
     assert client.closed() == 0x9C
