@@ -517,6 +517,11 @@ impl<D: Disk> Journal<D> {
         !lock_mutex(&self.preparer.state).prepared.is_empty()
     }
 
+    /// Whether more is prepared than the segment that is reserved for a full disk.
+    pub(crate) fn has_segment_beside_reserve(&self) -> bool {
+        lock_mutex(&self.preparer.state).prepared.len() > 1
+    }
+
     /// Adds the prepared segments that recovery found to the journal's free space.
     pub(crate) fn recount_preallocated_space(&self) {
         self.update_prepared_space(&lock_mutex(&self.preparer.state));

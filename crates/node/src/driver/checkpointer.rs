@@ -35,7 +35,7 @@ use crate::resources::alarms::Alarm;
 pub(crate) enum CheckpointRequest {
     /// Renew the journal's disk reserve. Clients are paused until that is done.
     RenewReserve,
-    /// The journal has grown by a fraction of [`early_checkpoint_bytes`]. No further request of
+    /// The journal has grown by a fraction of [`growth_threshold_bytes`]. No further request of
     /// this kind is sent while the token lives, so requests do not pile up during a slow
     /// checkpoint.
     JournalGrew {
@@ -91,6 +91,11 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
             renew_reserve(node);
         }
 
+        // The journal's next segment may itself have raised the alarm. No publisher would then fill
+        // the active one, so it would never be freed. A failure of the journal stops the node elsewhere.
+        if node.alarms.is_raised(Alarm::DiskLow) {
+            drop(node.journal.leave_dead_segment());
+        }
         if last.is_due(node, state_bytes) {
             checkpoint_and_measure(node, &mut last);
         }
@@ -122,10 +127,25 @@ fn update_size_estimate(node: &Node) -> u64 {
 /// The threshold for early checkpoints, which shorten recovery: a state below this size is
 /// checkpointed after this many journal bytes. `None` in a cluster, because a follower that lags
 /// behind a checkpoint needs a snapshot.
-pub(crate) fn early_checkpoint_bytes(node: &Node) -> Option<u64> {
+fn early_checkpoint_bytes(node: &Node) -> Option<u64> {
     node.cluster
         .is_none()
         .then_some(node.settings.checkpoint_bytes.0 / 8)
+}
+
+/// The threshold for urgent checkpoints, which free segments while the disk is short of space.
+fn urgent_checkpoint_bytes(node: &Node) -> Option<u64> {
+    node.journal
+        .is_short_of_space()
+        .then_some(node.settings.segment_bytes.0 / 2)
+}
+
+/// The least growth of the journal for which a checkpoint must not wait for the periodic check.
+pub(crate) fn growth_threshold_bytes(node: &Node) -> Option<u64> {
+    [early_checkpoint_bytes(node), urgent_checkpoint_bytes(node)]
+        .into_iter()
+        .flatten()
+        .min()
 }
 
 impl LastCheckpoint {
@@ -166,10 +186,10 @@ impl LastCheckpoint {
         let frees_space =
             (unneeded > checkpoint_cost_bytes || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
         // A segment that a few messages keep needs two checkpoints: before and after their copy.
-        let is_urgent = node.journal.is_short_of_space()
-            && unneeded.max(growth_bytes)
-                >= checkpoint_cost_bytes.max(node.settings.segment_bytes.0 / 2)
-            && age_ms >= self.took_ms;
+        let is_urgent = urgent_checkpoint_bytes(node).is_some_and(|threshold| {
+            unneeded.max(growth_bytes) >= checkpoint_cost_bytes.max(threshold)
+                && age_ms >= self.took_ms
+        });
         // Only a checkpoint finds out that a follower or a snapshot no longer needs the log.
         let may_release_log = node.cluster.is_some()
             && node.journal.is_short_of_space()

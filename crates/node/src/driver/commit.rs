@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 
-use super::checkpointer::{CheckpointRequest, early_checkpoint_bytes};
+use super::checkpointer::{CheckpointRequest, growth_threshold_bytes};
 use menzil_base::fatal::stop_node;
 use menzil_journal::StorageError;
 
 use super::Node;
 use super::shard_driver::FlushList;
 
-/// How often the checkpointer is woken while the journal grows by [`early_checkpoint_bytes`].
+/// How often the checkpointer is woken while the journal grows by [`growth_threshold_bytes`].
 const REPORTS_PER_THRESHOLD: u64 = 4;
 
 /// Runs the journal until it is closed. A failed write or sync ends the process: the records may or
@@ -26,7 +26,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
     let token = Arc::new(());
     let result = node.log.run(|commit| {
         grown_bytes += commit.bytes;
-        let has_grown = early_checkpoint_bytes(node)
+        let has_grown = growth_threshold_bytes(node)
             .is_some_and(|threshold| grown_bytes >= threshold / REPORTS_PER_THRESHOLD);
         let is_request_pending = || Arc::strong_count(&token) > 1;
         if has_grown && !is_request_pending() {

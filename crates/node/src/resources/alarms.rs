@@ -142,8 +142,13 @@ pub struct Alarms {
     pub(crate) report_waiters: Mutex<Vec<oneshot::Sender<()>>>,
     /// The number of snapshots that this node is sending.
     pub(crate) snapshot_count: AtomicU32,
-    /// How many times publishers are charged for their journal records, to leave space for a snapshot.
-    pub(crate) write_charge_factor: AtomicU64,
+    /// How many times publishers are charged for their journal records, to leave space for a snapshot
+    /// that this node sends.
+    pub(crate) own_charge_factor: AtomicU64,
+    /// The highest such factor that another node has reported.
+    pub(crate) reported_charge_factor: AtomicU64,
+    /// About what the journal has written in the last tenth of a second.
+    pub(crate) recently_written_bytes: AtomicU64,
     pub(crate) usage: Mutex<ResourceUsage>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub log_limiter: RateLimiter,
@@ -177,7 +182,9 @@ impl Alarms {
             replica_pressure: Mutex::default(),
             report_waiters: Mutex::default(),
             snapshot_count: AtomicU32::new(0),
-            write_charge_factor: AtomicU64::new(0),
+            own_charge_factor: AtomicU64::new(0),
+            reported_charge_factor: AtomicU64::new(0),
+            recently_written_bytes: AtomicU64::new(0),
             usage: Mutex::default(),
             log_limiter: RateLimiter::default(),
         }
@@ -257,6 +264,12 @@ impl Alarms {
         if self.is_past_watermark() {
             flow.is_blocked.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// How many times publishers are charged for their journal records.
+    pub(crate) fn write_charge_factor(&self) -> u64 {
+        let own = self.own_charge_factor.load(Ordering::Relaxed);
+        own.max(self.reported_charge_factor.load(Ordering::Relaxed))
     }
 
     /// Charges the connection for bytes published to growing queues, which throttles it.

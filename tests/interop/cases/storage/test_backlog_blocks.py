@@ -87,6 +87,22 @@ def test_the_default_segments_leave_room_on_a_small_volume(small_disk):  # noqa:
         assert shutil.disk_usage(small_disk).free > 128 * MIB
 
 
+def test_an_alarm_that_the_next_segment_raises_ends_by_itself(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB", "segment_bytes=8 MiB"])) as node:
+        node.start()
+        consumer, conn = node.amqp("q"), node.amqp(confirms=True, capabilities={})
+        consumer.call(1, "basic.consume", queue="q", no_ack=True)
+        leave_headroom(node, 128, 6)
+        # The next segment is allocated when half of the active one is used.
+        for _ in range(40):
+            assert settled_publish(conn, 1, "", "q", BODY, PERSISTENT).name == "basic.ack"
+            consumer.expect(1, "basic.deliver")
+        until(lambda: "disk alarm raised" in node.log_tail(), "the alarm")
+        until(lambda: node.watermarks()["alarms"] == [], "the end of the alarm")
+        assert settled_publish(conn, 1, "", "q", b"last", PERSISTENT).name == "basic.ack"
+
+
 def test_only_the_publisher_to_a_growing_queue_is_throttled(node):
     culprit, innocent = node.amqp("grows", confirms=True), node.amqp("drained", confirms=True)
     leave_headroom(node, 2048, 500)

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
@@ -161,6 +162,12 @@ fn resources(node: &Node) -> Resources {
     // A blocked backlog keeps the disk at that level, where a snapshot fits only in place of the
     // member's replica. A short absence must not need one.
     let spare_bytes_min = (headroom_bytes.saturating_sub(segment_bytes) / 2).min(segment_bytes);
+    // Log that is given up is freed only by the next checkpoint, and the journal writes on meanwhile.
+    // During a snapshot, publishers are throttled instead.
+    let burst_bytes = match node.alarms.snapshot_count.load(Ordering::Relaxed) {
+        0 => node.alarms.recently_written_bytes.load(Ordering::Relaxed),
+        _ => 0,
+    };
     Resources {
         has_disk_space: node.alarms.has_disk_space(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
@@ -168,7 +175,7 @@ fn resources(node: &Node) -> Resources {
             .saturating_sub(reserved_bytes)
             .max(spare_bytes_min),
         // The log for the others is given up only when the next segment would raise the alarm.
-        catch_up_bytes: if headroom_bytes < segment_bytes {
+        catch_up_bytes: if headroom_bytes < segment_bytes + burst_bytes {
             segment_bytes / 4
         } else {
             u64::MAX

@@ -157,7 +157,7 @@ impl Batch<'_> {
         };
         if self.log.awaited_index > 0 && is_producer() {
             let alarms = &self.node.alarms;
-            let factor = alarms.write_charge_factor.load(Ordering::Relaxed);
+            let factor = alarms.write_charge_factor();
             if factor > 0 {
                 alarms.charge_for_throttling(
                     &metrics.connection.flow,

@@ -18,7 +18,6 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::short_disks;
-use super::snapshot_throttle::SnapshotThrottle;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
@@ -38,7 +37,7 @@ const ABSENCE_MAX: Duration = Duration::from_mins(15);
 struct Report {
     disk: ReportedStage,
     memory: ReportedStage,
-    /// See [`SnapshotThrottle::update`].
+    /// The sender's `Alarms::own_charge_factor`.
     #[serde(default)]
     write_charge_factor: u64,
 }
@@ -137,23 +136,15 @@ pub(crate) async fn watch(node: Arc<Node>) {
 
     // Each report is a task that ends within its lifetime, so that a slow node delays no other.
     let mut sending = JoinSet::new();
-    let mut throttle = SnapshotThrottle::default();
     let mut reports_memory = false;
     let mut recalled = BTreeSet::new();
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
         let waiters = std::mem::take(&mut *node.alarms.report_waiters.lock());
         let mut pressure = *node.alarms.pressure.lock();
-        let is_sending = node.alarms.snapshot_count.load(Ordering::Relaxed) > 0;
-        let write_charge_factor = throttle.update(
-            Instant::now(),
-            is_sending,
-            pressure.disk,
-            node.journal.counters().bytes,
-        );
         let live_nodes = cluster.view().live_nodes.clone();
         short_disks::recall(&node, cluster.local_id(), &mut recalled);
-        review_reports(&node, &live_nodes, write_charge_factor);
+        review_reports(&node, &live_nodes);
         reports_memory = match pressure.memory {
             Stage::Blocking { .. } => true,
             Stage::Throttling => reports_memory,
@@ -169,7 +160,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             let report = Report {
                 disk: pressure.disk.into(),
                 memory: pressure.memory.into(),
-                write_charge_factor,
+                write_charge_factor: node.alarms.own_charge_factor.load(Ordering::Relaxed),
             };
             sending.spawn(send(Arc::clone(&node), report, waiters));
         }
@@ -205,8 +196,8 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
     previous.is_none_or(|previous| stages(previous.pressure) != stages(pressure))
 }
 
-/// Forgets old reports, and applies the strictest throttle that any node needs for its snapshots.
-fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
+/// Forgets old reports, and applies the strictest throttle that another node needs for its snapshots.
+fn review_reports(node: &Node, live_nodes: &[NodeId]) {
     let mut reports = node.alarms.replica_pressure.lock();
     reports.retain(|id, replica| {
         if !live_nodes.contains(id) && replica.received_at.elapsed() < ABSENCE_MAX {
@@ -218,9 +209,9 @@ fn review_reports(node: &Node, live_nodes: &[NodeId], own_factor: u64) {
         .values()
         .filter(|replica| replica.received_at.elapsed() < REPORT_LIFETIME)
         .map(|replica| replica.write_charge_factor)
-        .fold(own_factor, u64::max);
+        .fold(0, u64::max);
     node.alarms
-        .write_charge_factor
+        .reported_charge_factor
         .store(factor, Ordering::Relaxed);
 }
 

@@ -3,10 +3,13 @@
 //! The journal must keep everything that is written until the follower has the snapshot, even messages
 //! that have been consumed. Under steady traffic, the follower could otherwise never catch up.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_core::Stage;
+
+use crate::driver::Node;
 
 /// The rate is halved each time that the journal has written this fraction of the headroom.
 const STEPS_PER_HEADROOM: u64 = 32;
@@ -32,14 +35,18 @@ struct Period {
 }
 
 impl SnapshotThrottle {
+    /// Applies the latest reading.
+    pub(super) fn check(&mut self, node: &Node) {
+        let alarms = &node.alarms;
+        let is_sending = alarms.snapshot_count.load(Ordering::Relaxed) > 0;
+        let disk = alarms.pressure.lock().disk;
+        let written_bytes = node.journal.counters().bytes;
+        let factor = self.update(Instant::now(), is_sending, disk, written_bytes);
+        alarms.own_charge_factor.store(factor, Ordering::Relaxed);
+    }
+
     /// Returns how many times publishers are charged for the bytes that they write to the journal.
-    pub(super) fn update(
-        &mut self,
-        now: Instant,
-        is_sending: bool,
-        disk: Stage,
-        written_bytes: u64,
-    ) -> u64 {
+    fn update(&mut self, now: Instant, is_sending: bool, disk: Stage, written_bytes: u64) -> u64 {
         if is_sending {
             self.record_sending(now, disk, written_bytes);
         }

@@ -15,10 +15,12 @@ use menzil_base::log;
 use menzil_core::{Pressure, Stage};
 
 use super::backlogs::{BacklogMonitor, arriving_bytes};
+use super::pace::Pace;
+use super::replica_pressure;
+use super::snapshot_throttle::SnapshotThrottle;
 use super::stages::Margins;
 use super::uncommitted::UncommittedMonitor;
 use super::{AlarmUpdate, update_alarms};
-use super::{pace, replica_pressure};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::resources::alarms::{Alarm, ResourceUsage, THROTTLE_BYTES_PER_TICK, Watermarks};
@@ -343,21 +345,26 @@ const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 /// that time they can fill a small disk.
 pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
     let mut backlogs = BacklogMonitor::default();
-    let mut reading_count = 1;
+    let mut throttle = SnapshotThrottle::default();
+    let mut pace = Pace::default();
     loop {
-        let before = node.alarms.usage();
-        for _ in 0..reading_count {
-            if stop.recv_timeout(CHECK_INTERVAL / reading_count) != Err(RecvTimeoutError::Timeout) {
+        let step_count = pace.begin_interval(node);
+        for step in 1..=step_count {
+            if stop.recv_timeout(CHECK_INTERVAL / step_count) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
+            let is_urgent = pace.is_reading_urgent(node);
+            if !is_urgent && step < step_count {
+                continue;
+            }
             check_now(node);
+            throttle.check(node);
             super::unacked::adjust_limits(node);
-            if reading_count > 1 && node.alarms.is_near_limit() {
+            if is_urgent && node.alarms.is_near_limit() {
                 replica_pressure::apply_to_all_shards(node);
             }
         }
         backlogs.check(node);
-        reading_count = pace::reading_count(&before, &node.alarms.usage());
     }
 }
 
