@@ -119,7 +119,8 @@ pub(crate) struct LinkError {
 }
 
 pub(crate) const NOT_FOUND: u16 = 404;
-const ACCESS_REFUSED: u16 = 403;
+pub(crate) const ACCESS_REFUSED: u16 = 403;
+pub(crate) const PRECONDITION_FAILED: u16 = 406;
 const NOT_A_BROKER: &str = "an HTTP destination takes no AMQP requests";
 
 impl LinkError {

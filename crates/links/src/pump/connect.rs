@@ -71,7 +71,7 @@ impl Forwarder {
         let mut window = Window::new(spec.options.prefetch.into());
         let mut backoff = Backoff::new(spec.options.reconnect_delay);
         if let Some(webhook) = spec.webhook() {
-            http::prepare_source(&mut source, &queue)?;
+            http::prepare_source(&mut source, &queue).await?;
             window.limit_concurrency(webhook.concurrency);
             backoff.start_at(http::RETRY_DELAY_MIN);
         }

@@ -7,12 +7,15 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_core::Request;
 use menzil_model::{Name, Properties, Value};
 use tokio::time::Instant;
 
 use super::disconnect::has_no_delivery_limit;
 use super::{DisconnectReason, Forwarder, is_classic};
-use crate::end::{BrokerConnection, LinkError, RequestFailure};
+use crate::end::{
+    ACCESS_REFUSED, BrokerConnection, LinkError, NOT_FOUND, PRECONDITION_FAILED, RequestFailure,
+};
 use crate::headers::find;
 use crate::spec::Queue;
 use crate::status::State;
@@ -49,7 +52,7 @@ pub(super) struct FailedRequest {
 }
 
 /// Prepares the source of an HTTP shovel, and refuses one that could discard waiting messages.
-pub(super) fn prepare_source(
+pub(super) async fn prepare_source(
     source: &mut BrokerConnection,
     queue: &Queue,
 ) -> Result<(), LinkError> {
@@ -58,8 +61,11 @@ pub(super) fn prepare_source(
     } else if let BrokerConnection::Tunnel(tunnel) = source {
         tunnel.enable_dead_lettering()?;
     }
-    if source.supports_message_ids() || is_classic(queue) || has_no_delivery_limit(queue) {
+    if source.supports_message_ids() {
         return Ok(());
+    }
+    if is_classic(queue) || has_no_delivery_limit(queue) {
+        return verify_arguments(source, queue).await;
     }
     Err(
         "a delivery limit on this broker could discard messages while the HTTP server is down: \
@@ -67,6 +73,27 @@ pub(super) fn prepare_source(
          \"x-queue-type\": \"classic\" or \"x-delivery-limit\": -1 in src-queue-args"
             .into(),
     )
+}
+
+/// Has the broker compare an existing queue with its definition. A user who may not configure the
+/// queue cannot ask for that, and is trusted.
+async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Result<(), LinkError> {
+    if !matches!(source, BrokerConnection::Amqp091(_)) {
+        return Ok(());
+    }
+    let passive = Request::QueueDeclare(queue.passive_declare_request());
+    if source.try_call(passive, NOT_FOUND).await?.is_none() {
+        return Ok(());
+    }
+    let declare = Request::QueueDeclare(queue.declare_request(false));
+    let mut result = source.try_call(declare, ACCESS_REFUSED).await;
+    if let Err(error) = &mut result
+        && error.reply_code == Some(PRECONDITION_FAILED)
+    {
+        error.text += "; give all arguments of the queue in src-queue-args, or move its messages to a \
+                       local queue with another shovel, because a delivery limit could discard them";
+    }
+    result.map(drop)
 }
 
 impl Forwarder {

@@ -260,6 +260,15 @@ def test_another_broker_is_a_source_only_without_a_delivery_limit(here, receiver
     assert len({one.headers["idempotency-key"] for one in receiver.requests}) == 2
 
 
+def test_another_broker_must_confirm_that_its_queue_has_no_delivery_limit(here, receiver):
+    here.declare("a", {"x-queue-type": "quorum"})
+    here.publish("a", [b"m"])
+    with contextlib.closing(Wire(here, is_foreign=True)) as wire:
+        shovel(here, receiver.url, src_uri=wire.uri, src_queue_args={"x-queue-type": "classic"})
+        assert "x-queue-type" in here.failure() and "src-queue-args" in here.failure()
+    assert here.count("a") == 1 and not receiver.requests
+
+
 def test_responses_have_limits_and_redirects_are_not_followed(here, receiver):
     here.declare("a")
     here.publish("a", numbers(0, 2))
