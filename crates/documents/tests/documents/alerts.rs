@@ -349,6 +349,40 @@ fn a_split_among_deleted_documents_does_not_erase_an_excursion(store: &Store) {
     assert!(collection.excursions().is_empty());
 }
 
+#[test]
+fn two_late_readings_do_not_hide_the_deleted_documents_between_them() {
+    let directory = TempDir::new().unwrap();
+    let mut collection =
+        Collection::new(&Store::sqlite(directory.path()), Condition::Below(2.0), 300);
+    let readings: Vec<_> = (0..60)
+        .map(|minute| {
+            (
+                1,
+                START + minute * MINUTE,
+                if minute == 10 { -9 } else { -1 },
+            )
+        })
+        .collect();
+    collection.append(NOW, &readings);
+    let nothing = Retention {
+        documents_max: Some(0),
+        ..Retention::default()
+    };
+    collection
+        .series()
+        .trim_documents(nothing, u64::MAX)
+        .unwrap();
+    let late = [12, 57].map(|minute| (1, START + minute * MINUTE + 1, 4));
+    collection.append(NOW, &late);
+    let middle = START + 30 * MINUTE;
+    let excursions = collection.excursions();
+    assert!(
+        excursions
+            .iter()
+            .any(|one| one.start < middle && one.end.is_none_or(|end| end > middle))
+    );
+}
+
 test_on_both_sinks!(a_silence_needs_its_whole_length_of_coverage);
 fn a_silence_needs_its_whole_length_of_coverage(store: &Store) {
     let mut collection = Collection::new(store, Condition::SilentSeconds(600), 0);

@@ -344,8 +344,16 @@ def test_a_late_reading_does_not_erase_an_excursion_whose_rollups_were_deleted(n
     correct(own.api(), DELETE_SERIES, {"from": at(15), "to": at(285)})
     send(own, by_minute("a", [4], first=152))
     documents(own.api())
-    found = own.api().get(f"{AT}/excursions")["excursions"]
-    assert [(one["start"], one["end"], one["approximate"]) for one in found] == [(at(0), at(300), True)]
+    assert excursions(own.api()) == [["cold/a", at(0), at(152), 12], ["cold/a", at(155), at(300), 12]]
+
+
+def test_a_deletion_corrects_an_excursion_whose_rollups_were_deleted(node):
+    own = start(node, alerts=[WARM | {"for_seconds": 1800}])
+    send(own, by_minute("a", [4, 327.67] + [12] * 58 + [4]))
+    until(lambda: excursions(own.api()))
+    correct(own.api(), DELETE_SERIES, {"from": at(0), "to": at(285)})
+    correct(own.api(), DELETE, {"filter": {"celsius": 327.67}})
+    until(lambda: excursions(own.api()) == [["cold/a", at(10), at(300), 12]])
 
 
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):

@@ -107,7 +107,7 @@ impl Tables<'_> {
                     .readings_out_of_range()
                     .any(|own| run.has_lost(own))
             {
-                lookup.want_all(run.span.first.time, run.span.last.time);
+                lookup.want_span(&run.span);
                 if let Some(end) = run.span.end {
                     lookup.want_all(end.time, end.time);
                 }
@@ -343,7 +343,7 @@ fn earliest_time(row: &Row, state: &State) -> i64 {
 
 /// Removes the deleted readings from a run's span.
 fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
-    // A rebuild or a deletion of series can have moved or removed the rollups that lead to its readings.
+    // A rebuild can have moved the rollups that lead to its readings.
     let is_missing = |own: Reading| !run.has_lost(own) && !lookup.has_found(own);
     let is_incomplete =
         run.follows_device_time() && (lookup.is_incomplete || run.span.readings().any(is_missing));

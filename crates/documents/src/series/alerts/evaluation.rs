@@ -28,6 +28,8 @@ use crate::series::tables::Tables;
 const SERIES_PER_SELECT: usize = 256;
 /// Series that are less late than this share a statement.
 const LATENESS_MS_MIN: i64 = 60_000;
+/// The finest rollups give one reading in each minute, so a shorter gap does not prevent a split.
+const GAP_SECONDS_MIN: i64 = 120;
 
 /// Collects the readings of the fields that have limits, and evaluates them.
 #[derive(Default)]
@@ -185,7 +187,7 @@ impl Evaluator {
             return Ok(());
         };
         for (check, lookup) in checks.into_iter().zip(&lookups) {
-            runs.extend(check.apply(lookup, state.details.series_deleted_id, alerts));
+            runs.extend(check.apply(lookup, alerts));
         }
         streak::apply_all(streaks, &mut runs, alerts);
         uploads::apply_all(tables, uploads, &mut runs, alerts)?;
@@ -331,7 +333,7 @@ impl<'a> Check<'a> {
             if !self.is_out_of_range(reading) {
                 next_in_range = reading.time;
                 if let Some(span) = span.filter(|span| span.last.supersedes(reading)) {
-                    lookup.want_all(span.first.time, span.last.time);
+                    lookup.want_span(span);
                 }
             } else if span.is_none() {
                 lookup.want_successor(reading.time, next_in_range);
@@ -360,28 +362,30 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Keeps a run whole if a part of it may only seem too short, because some of its readings may be
-    /// missing: they could not be read, or a correction has deleted or moved the rollups that lead to them.
+    /// Keeps a run whole if a split could hide an excursion, because some of its readings may be missing:
+    /// they could not be read, or a rebuild has moved the rollups that lead to them.
     fn rejoin_doubtful_parts(
         &mut self,
         spans: &mut Vec<Span>,
         lookup: &Lookup<'_>,
-        series_deleted_id: Option<u64>,
         alerts: &mut AlertState,
     ) {
         let definition = self.definition;
         for run in &mut self.runs {
-            let may_be_missing = |own: Reading| {
-                Some(own.id.cast_unsigned()) <= series_deleted_id || !lookup.has_found(own)
-            };
+            let may_be_missing = |own: Reading| !lookup.has_found(own);
             let readings = &self.series.readings;
-            let is_doubtful =
-                |part| may_last_longer(part, &run.span, readings, definition.for_seconds);
+            let is_doubtful = |parts: &[Span]| {
+                let seconds = definition.for_seconds;
+                may_hide_excursion(parts, &run.span, readings, seconds)
+                    || parts
+                        .iter()
+                        .any(|part| may_last_longer(part, &run.span, readings, seconds))
+            };
             let positions = run.span.positions_of_parts(spans);
             // Later readings may still make a part of a short run long enough.
             if let Some(parts @ [first, rest @ ..]) = spans.get(positions.clone())
                 && !rest.is_empty()
-                && (!run.is_excursion || parts.iter().any(is_doubtful))
+                && (!run.is_excursion || is_doubtful(parts))
                 && (lookup.is_incomplete || run.span.readings_out_of_range().any(may_be_missing))
             {
                 let whole = rest
@@ -395,14 +399,9 @@ impl<'a> Check<'a> {
     }
 
     /// Returns the runs after the new readings, whether they have changed or not.
-    fn apply(
-        mut self,
-        lookup: &Lookup<'_>,
-        series_deleted_id: Option<u64>,
-        alerts: &mut AlertState,
-    ) -> Vec<Run> {
+    fn apply(mut self, lookup: &Lookup<'_>, alerts: &mut AlertState) -> Vec<Run> {
         let mut spans = self.find_spans(&lookup.neighbours);
-        self.rejoin_doubtful_parts(&mut spans, lookup, series_deleted_id, alerts);
+        self.rejoin_doubtful_parts(&mut spans, lookup, alerts);
         let seconds = self.definition.for_seconds;
         let mut runs = Vec::new();
         let mut continued = HashMap::new();
@@ -459,6 +458,25 @@ fn may_last_longer(part: &Span, run: &Span, readings: &[Reading], seconds: u64) 
         Some(_) | None => part.last.time,
     };
     !part.lasts(seconds) && (end - start) / 1000 >= seconds.cast_signed()
+}
+
+/// Whether a split of a stored run leaves a time without known readings that is long enough for an
+/// excursion. `readings` are the new ones, which have split the run.
+fn may_hide_excursion(parts: &[Span], run: &Span, readings: &[Reading], seconds: u64) -> bool {
+    let mut known: Vec<_> = readings
+        .iter()
+        .filter(|own| own.supersedes(run.first) && run.last.supersedes(**own))
+        .map(|own| (own.time, own.time))
+        .chain(parts.iter().map(|part| (part.first.time, part.last.time)))
+        .collect();
+    known.sort_unstable();
+    let gap_seconds_min = seconds.cast_signed().max(GAP_SECONDS_MIN);
+    let mut known_until = run.first.time;
+    known.into_iter().any(|(from, to)| {
+        let gap_ms = from - known_until;
+        known_until = known_until.max(to);
+        gap_ms / 1000 >= gap_seconds_min
+    })
 }
 
 /// Returns the topics of the runs that have not ended before `time`. Returns `None` if there are

@@ -1,5 +1,6 @@
 //! Reads the stored readings around late ones. The rollups say which documents contain them.
-//! Documents that are not counted yet, or were left out of the rollups, are found by their arrival.
+//! Documents that are not counted yet, or were left out of the rollups or deleted from them, are found
+//! by their arrival.
 //!
 //! The work of one transaction is limited. Where documents have been deleted or are beyond that
 //! limit, the last readings of the rollups are used instead.
@@ -7,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
+use super::span::Span;
 use super::table::sql_list;
 use crate::Error;
 use crate::document::Row;
@@ -41,6 +43,8 @@ pub(super) struct Lookup<'a> {
     successors: Vec<(i64, i64)>,
     /// Ranges of time in which all readings are needed.
     ranges: BTreeSet<(i64, i64)>,
+    /// The earliest document that the wanted spans are known to have.
+    first_span_id: Option<i64>,
     /// The rollups whose documents are needed, with their resolution.
     rollups: Vec<Summary>,
     resolution: Resolution,
@@ -85,6 +89,7 @@ pub(super) fn read(
     };
     search.read_uncounted(&mut lookups)?;
     search.read_marked(&mut lookups)?;
+    search.read_deleted(&mut lookups)?;
     search.rows_left = SEARCHED_ROWS_MAX;
     search.read_rollups(&mut lookups)?;
 
@@ -152,6 +157,7 @@ impl<'a> Lookup<'a> {
             series,
             successors: Vec::new(),
             ranges: BTreeSet::new(),
+            first_span_id: None,
             rollups: Vec::new(),
             resolution: Resolution::Day,
             neighbours: Vec::new(),
@@ -166,6 +172,13 @@ impl<'a> Lookup<'a> {
 
     pub(super) fn want_all(&mut self, from: i64, to: i64) {
         self.ranges.insert((from, to));
+    }
+
+    /// Asks for all readings of a stored run.
+    pub(super) fn want_span(&mut self, span: &Span) {
+        self.want_all(span.first.time, span.last.time);
+        let ids = span.readings_out_of_range().map(|reading| reading.id);
+        self.first_span_id = ids.chain(self.first_span_id).min();
     }
 
     /// Whether the neighbours include a reading, or the one that it repeats. Repeats are in no rollup.
@@ -289,6 +302,30 @@ impl Search<'_, '_> {
                 first_kept_id > lookup.first_id().max(range.first_id.cast_signed());
         }
         self.read_by_arrival(&mut affected, range.first_id..=range.last_id)
+    }
+
+    /// Searches the documents of runs whose rollups a deletion of series may have removed.
+    fn read_deleted(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
+        let Some(last_id) = self.state.details.series_deleted_id else {
+            return Ok(());
+        };
+        let mut affected: Vec<_> = lookups
+            .iter_mut()
+            .filter(|lookup| {
+                lookup
+                    .first_span_id
+                    .is_some_and(|id| id <= last_id.cast_signed())
+            })
+            .map(|lookup| &mut **lookup)
+            .collect();
+        if affected.is_empty() {
+            return Ok(());
+        }
+        let first_kept_id = tables::first_id(self.tables)?;
+        for lookup in &mut affected {
+            lookup.is_incomplete |= Some(first_kept_id) > lookup.first_span_id;
+        }
+        self.read_by_arrival(&mut affected, 0..=last_id)
     }
 
     /// Adds the readings in a range of documents that are not earlier than the needed ones.
