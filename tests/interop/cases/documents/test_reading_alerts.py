@@ -765,8 +765,7 @@ def test_a_deletion_keeps_an_excursion_whose_series_was_deleted(node, sink):
     documents(own.api())
     correct(own.api(), DELETE_SERIES, {"topic": "cold/a"})
     correct(own.api(), DELETE, {"filter": {"celsius": 327.67}})
-    until(lambda: [(one["start"], one["end"], one.get("approximate"))
-                   for one in own.api().get(f"{AT}/excursions")["excursions"]] == [(at(0), at(20), True)])
+    until(lambda: excursions(own.api()) == [["cold/a", at(0), at(20), 12]])
 
 
 def test_a_backup_has_the_excursions_of_its_restore_point(node, tmp_path):
