@@ -8,11 +8,10 @@ mod half_duplex;
 mod request;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::header::RETRY_AFTER;
 use hyper::{HeaderMap, StatusCode};
-use jiff::fmt::rfc2822::DateTimeParser;
 use menzil_base::clock;
 use menzil_base::http_client::HttpClient;
 use menzil_core::Publish;
@@ -25,7 +24,7 @@ use crate::uri::Uri;
 use crate::webhook::Webhook;
 use connection::Connection;
 
-const RETRY_AFTER_SECONDS_MAX: u64 = 3600;
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 /// The statuses that refuse one message, and not every request.
 const PERMANENT_STATUSES: [StatusCode; 5] = [
     StatusCode::BAD_REQUEST,
@@ -151,13 +150,15 @@ fn check_status(status: StatusCode, headers: &HeaderMap) -> Result<(), RequestFa
     })
 }
 
-/// Parses a number of seconds or a date (RFC 9110 §10.2.3).
+/// Parses a number of seconds or a date (RFC 9110 §10.2.3). Some services send fractions of seconds.
 fn parse_retry_after(text: &str, now_seconds: u32) -> Option<Duration> {
-    let seconds = text.parse::<u64>().ok().or_else(|| {
-        let date = DateTimeParser::new().parse_timestamp(text).ok()?;
-        u64::try_from(date.as_second() - i64::from(now_seconds)).ok()
-    })?;
-    Some(Duration::from_secs(seconds.min(RETRY_AFTER_SECONDS_MAX)))
+    if let Ok(seconds) = text.parse::<f64>() {
+        return Duration::try_from_secs_f64(seconds.clamp(-1.0, RETRY_AFTER_MAX.as_secs_f64()))
+            .ok();
+    }
+    let now = UNIX_EPOCH + Duration::from_secs(now_seconds.into());
+    let date = httpdate::parse_http_date(text).ok()?;
+    Some(date.duration_since(now).ok()?.min(RETRY_AFTER_MAX))
 }
 
 #[cfg(test)]
@@ -171,7 +172,11 @@ mod tests {
             ("18446744073709551615", Some(3600)),
             ("Thu, 01 Jan 1970 00:02:00 GMT", Some(20)),
             ("Thu, 01 Jan 1970 00:01:00 GMT", None),
+            ("Thursday, 01-Jan-70 00:02:00 GMT", Some(20)),
+            ("Thu Jan  1 00:02:00 1970", Some(20)),
+            ("7.0", Some(7)),
             ("-1", None),
+            ("NaN", None),
         ] {
             let expected = seconds.map(Duration::from_secs);
             assert_eq!(parse_retry_after(text, 100), expected, "{text}");
