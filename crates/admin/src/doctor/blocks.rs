@@ -3,6 +3,7 @@
 use menzil_core::{BacklogKind, BacklogName, BlockedBacklog, QuotaUsage, Resource};
 use menzil_model::{Name, text_of};
 use menzil_node::metadata::catalog::Limits;
+use menzil_node::resources::monitor::fullest_follower;
 
 use super::Host;
 use super::finding::{Finding, Kind, ObjectType};
@@ -23,6 +24,13 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     }
     for blocked in &blocks.largest {
         let mut finding = backlog_finding(blocked, blocks.blocked_count);
+        if let Some(name) = fullest_follower(host.node, host.shard, blocked.resource) {
+            finding.text = format!(
+                "{} The replica on node {} is closest to its limit.",
+                finding.text,
+                quoted(name)
+            );
+        }
         add_control(&mut finding, host, &blocked.cause);
         report.add(host.audience(), finding);
     }

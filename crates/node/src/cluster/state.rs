@@ -120,6 +120,12 @@ impl Cluster {
         self.peers.me().id
     }
 
+    /// Returns a member's name, or its ID if it is unknown.
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
+        let member = self.peers.members().into_iter().find(|peer| peer.id == id);
+        member.map_or_else(|| id.to_string(), |peer| peer.name)
+    }
+
     /// Locks the replication engine. Hold the lock briefly, because all replication waits for it.
     pub fn engine(&self) -> MutexGuard<'_, Engine<OsDisk>> {
         self.engine.lock()

@@ -22,7 +22,7 @@ use menzil_base::log;
 
 pub(crate) use backlogs::block_abandoned;
 #[doc(hidden)]
-pub use replica_pressure::wait_until_reported;
+pub use replica_pressure::{fullest_follower, wait_until_reported};
 pub use subscribers::make_room_for_connection;
 
 use crate::driver::Node;

@@ -495,6 +495,8 @@ def test_a_block_outlasts_the_restart_of_the_fullest_follower(tmp_path):
         assert "queue 'q'" in flood(publisher.conn, "", "q")[0]
         follower.stop()
         assert publisher.conn.drain(8) == [], "the block has ended with the follower's last report"
+        [finding] = until(lambda: findings(leader, "publishers_blocked"), "the finding")
+        assert follower.name in finding["text"]
         # The follower's limit was not stored, so it now has space.
         follower.start()
         publisher.conn.expect(1, "basic.ack")

@@ -393,7 +393,7 @@ impl Move {
             return false;
         }
         let Some(silent) = silent else { return true };
-        let name = node_name(cluster, silent);
+        let name = cluster.node_name(silent);
         if self.is_forced() {
             log::warn(
                 "moving a virtual host although a node does not answer; that node's clients can \
@@ -660,7 +660,7 @@ impl Move {
     fn report_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
         self.node.moves.counters.lock().failures += 1;
         let name = &self.shard.name;
-        let to = node_name(cluster, self.plan.to);
+        let to = cluster.node_name(self.plan.to);
         log::warn(
             message,
             &[("virtual_host", name), ("to", &to), ("why", &reason)],
@@ -689,7 +689,7 @@ impl Move {
             "handed a virtual host over",
             &[
                 ("virtual_host", &self.shard.name),
-                ("to", &node_name(cluster, self.plan.to)),
+                ("to", &cluster.node_name(self.plan.to)),
                 ("connections", &moved_count),
                 ("left_out", &(requested_count - moved_count)),
                 ("bytes", &bytes),
@@ -733,15 +733,6 @@ impl Drop for Move {
         let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(running > 0, "a move has ended that was not counted");
     }
-}
-
-fn node_name(cluster: &Cluster, id: NodeId) -> String {
-    let member = cluster
-        .peers
-        .members()
-        .into_iter()
-        .find(|peer| peer.id == id);
-    member.map_or_else(|| id.to_string(), |peer| peer.name)
 }
 
 /// In debug builds, `MENZIL_TEST_SLOW_EXPORTS` names a file. Exports wait while it exists.

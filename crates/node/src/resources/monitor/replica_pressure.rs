@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::NodeId;
-use menzil_core::{Pressure, Stage};
+use menzil_core::{Pressure, Resource, Stage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -70,12 +70,11 @@ impl From<ReportedStage> for Stage {
     }
 }
 
-/// Returns the highest pressure on each resource among the shard's other replicas.
-pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
-    let mut pressure = Pressure::default();
+/// Passes the reported pressure of each of the shard's other replicas to `visit`.
+fn visit_replicas(node: &Node, shard: &ShardDriver, mut visit: impl FnMut(NodeId, Pressure)) {
     let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
     else {
-        return pressure;
+        return;
     };
     let reports = node.alarms.replica_pressure.lock();
     let has_replica = |id| {
@@ -84,13 +83,42 @@ pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
             .get(&leadership.group)
             .is_none_or(|claim| claim.members.contains(id))
     };
-    for (_, replica) in reports.iter().filter(|(id, _)| has_replica(**id)) {
-        pressure.disk = pressure.disk.min(replica.pressure.disk);
-        if replica.received_at.elapsed() < REPORT_LIFETIME {
-            pressure.memory = pressure.memory.min(replica.pressure.memory);
+    for (id, replica) in reports.iter().filter(|(id, _)| has_replica(**id)) {
+        let mut pressure = replica.pressure;
+        if replica.received_at.elapsed() >= REPORT_LIFETIME {
+            pressure.memory = Stage::Normal;
         }
+        visit(*id, pressure);
     }
-    pressure
+}
+
+/// Returns the highest pressure on each resource among the shard's other replicas.
+pub(super) fn of_shard(node: &Node, shard: &ShardDriver) -> Pressure {
+    let mut highest = Pressure::default();
+    visit_replicas(node, shard, |_, pressure| {
+        highest.disk = highest.disk.min(pressure.disk);
+        highest.memory = highest.memory.min(pressure.memory);
+    });
+    highest
+}
+
+/// Returns the name of the shard's follower that is closest to its limit for a resource, unless this
+/// node is as close.
+#[doc(hidden)]
+pub fn fullest_follower(node: &Node, shard: &ShardDriver, resource: Resource) -> Option<String> {
+    let stage_of = |pressure: Pressure| match resource {
+        Resource::Disk => pressure.disk,
+        Resource::Memory => pressure.memory,
+    };
+    let mut closest = stage_of(*node.alarms.pressure.lock());
+    let mut fullest = None;
+    visit_replicas(node, shard, |id, pressure| {
+        if stage_of(pressure) < closest {
+            closest = stage_of(pressure);
+            fullest = Some(id);
+        }
+    });
+    Some(node.cluster.as_ref()?.node_name(fullest?))
 }
 
 /// Tells a shard the pressure on this node and on its other replicas, and returns it.
