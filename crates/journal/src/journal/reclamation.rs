@@ -10,6 +10,7 @@
 //! draining files are skipped, because their remaining records will probably be dead soon.
 //!
 //! While the disk is short of space, a *nearly empty* file is reclaimed even if it is recent or draining.
+//! Below the caller's limit, that applies to every file that is mostly dead.
 //! Fuller files than usual are reclaimed too, but only while checkpoints keep up with freeing them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ pub(crate) struct Reclamation {
     signal: Mutex<ReclamationSignal>,
     wakeup: Condvar,
     is_short_of_space: AtomicBool,
+    is_below_limit: AtomicBool,
 }
 
 impl Reclamation {
@@ -108,7 +110,7 @@ struct ReclaimableFile {
     file: u64,
     live_bytes: u64,
     length: u64,
-    /// Whether it is nearly empty, and the disk is short of space.
+    /// Whether it is reclaimed although it is recent or draining.
     is_urgent: bool,
 }
 
@@ -209,6 +211,30 @@ impl<D: Disk> Journal<D> {
             .store(is_short, Ordering::Relaxed);
     }
 
+    /// Sets whether the disk is full or below its limit, so that no publisher will make recent files old.
+    /// While it is, call this regularly: it also seals an active segment that can be reclaimed.
+    #[doc(hidden)]
+    pub fn set_below_limit(&self, is_below: bool) -> Result<(), StorageError> {
+        self.reclamation
+            .is_below_limit
+            .store(is_below, Ordering::Relaxed);
+        if is_below {
+            self.leave_dead_segment()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the share of live records below which a file is reclaimed although it is recent or draining.
+    fn urgent_percent(&self) -> u64 {
+        if self.reclamation.is_below_limit.load(Ordering::Relaxed) {
+            RECLAIM_PERCENT_MAX
+        } else if self.is_short_of_space() {
+            NEARLY_EMPTY_PERCENT
+        } else {
+            0
+        }
+    }
+
     /// Returns the value of [`Self::set_short_of_space`].
     #[doc(hidden)]
     pub fn is_short_of_space(&self) -> bool {
@@ -268,7 +294,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the share of live records below which a file is reclaimed. A retry loop leaves its files
     /// half live, so it would otherwise need twice the size of its messages.
-    fn reclaimable_percent(&self) -> u64 {
+    pub(crate) fn reclaimable_percent(&self) -> u64 {
         let percent = self.options.evacuate_below_percent;
         if self.is_short_of_space() && self.unneeded_bytes() < self.options.segment_bytes {
             (percent + percent / 3).min(RECLAIM_PERCENT_MAX)
@@ -294,7 +320,7 @@ impl<D: Disk> Journal<D> {
             &checkpoints,
             &self.options,
             &state.unreadable,
-            self.is_short_of_space(),
+            self.urgent_percent(),
             live_percent_max,
         );
         let dead = sources
@@ -478,7 +504,7 @@ fn reclaimable_files<F>(
     checkpoints: &Map<ShardId, u64>,
     options: &Options,
     unreadable: &BTreeSet<u64>,
-    is_short_of_space: bool,
+    urgent_percent: u64,
     live_percent_max: u64,
 ) -> Vec<ReclaimableFile> {
     let newest = locations.file_entries().map(|entry| entry.segment.id).max();
@@ -514,7 +540,7 @@ fn reclaimable_files<F>(
         let is_mostly_dead = live_bytes * 100 < length * live_percent_max;
         let is_old = entry.kind == FileKind::Cold || entry.segment.id <= last_old_id;
         let should_merge = small_files > SMALL_FILES_MAX && is_small(entry);
-        let is_urgent = is_short_of_space && live_bytes < length / NEARLY_EMPTY_DIVISOR;
+        let is_urgent = live_bytes * 100 < length * urgent_percent;
         if (is_mostly_dead && (is_old || is_urgent)) || should_merge {
             reclaimable.push(ReclaimableFile {
                 file: entry.segment.id,
@@ -543,8 +569,8 @@ fn is_covered_by_checkpoints<F>(
 
 /// A cold file is small if it is shorter than a segment divided by this number.
 const SMALL_FILE_DIVISOR: u64 = 8;
-/// A file is nearly empty if its live records take less than its length divided by this number.
-const NEARLY_EMPTY_DIVISOR: u64 = 3;
+/// A file is nearly empty if its live records take less than this share of its length.
+const NEARLY_EMPTY_PERCENT: u64 = 33;
 /// The dead space, in segments, that is tolerated before it counts as a backlog for reclamation.
 const TOLERATED_SEGMENTS: u64 = 2;
 const FILES_PER_STEP_MAX: usize = 64;

@@ -24,6 +24,7 @@ use menzil_model::ShardId;
 
 use crate::append::batch_builder::{BatchBuilder, BufferCursor, WriteTarget};
 use crate::append::pending::RecordBuffer;
+use crate::append::space::Space;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch;
@@ -160,8 +161,6 @@ static ZERO_PAGE: [u8; 4096] = [0; 4096];
 /// The number of batches of average length for which zeros are written in advance.
 const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
-/// The active segment is left early only if its live records take at most this fraction of it.
-const DEAD_SEGMENT_DIVISOR: u64 = 8;
 
 impl<F> ActiveSegment<F> {
     fn next_write_location(&self) -> WriteTarget {
@@ -262,18 +261,21 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Switches to the next segment early if that lets checkpoints free the active one, because few of
-    /// its records are live. This allocates nothing, and leaves one segment prepared.
-    #[doc(hidden)]
-    pub fn leave_dead_segment(&self) -> Result<(), StorageError> {
+    /// its records are live. This allocates nothing.
+    pub(crate) fn leave_dead_segment(&self) -> Result<(), StorageError> {
         let mut writer = lock_mutex(&self.writer);
         self.check_not_failed()?;
         let live_bytes = read_lock(&self.locations)
             .active_segment_entry()
             .map(|entry| entry.contents.live_bytes());
-        let segment_bytes = self.options.segment_bytes;
+        let live_bytes_max = self.options.segment_bytes * self.reclaimable_percent() / 100;
         let is_dead = self.are_references_restored.load(Ordering::Acquire)
-            && live_bytes.is_some_and(|bytes| bytes <= segment_bytes / DEAD_SEGMENT_DIVISOR);
-        if is_dead && self.has_segment_beside_reserve() {
+            && live_bytes.is_some_and(|bytes| bytes < live_bytes_max);
+        // If the disk lacks space for the next segment, the active one replaces the reserve once it is freed.
+        let awaits_next_segment = self.space() == Space::Full
+            && self.has_prepared_segment()
+            && self.segment_space.active_segment_bytes_left() <= self.options.segment_bytes / 2;
+        if is_dead && (awaits_next_segment || self.has_segment_beside_reserve()) {
             self.roll_segment(&mut writer, 0)
                 .map_err(|error| self.mark_failed(error))?;
         }

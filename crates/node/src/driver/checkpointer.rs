@@ -93,9 +93,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRe
 
         // The journal's next segment may itself have raised the alarm. No publisher would then fill
         // the active one, so it would never be freed. A failure of the journal stops the node elsewhere.
-        if node.alarms.is_raised(Alarm::DiskLow) {
-            drop(node.journal.leave_dead_segment());
-        }
+        drop(node.journal.set_below_limit(node.alarms.has_disk_alarm()));
         if last.is_due(node, state_bytes) {
             checkpoint_and_measure(node, &mut last);
         }

@@ -87,20 +87,42 @@ def test_the_default_segments_leave_room_on_a_small_volume(small_disk):  # noqa:
         assert shutil.disk_usage(small_disk).free > 128 * MIB
 
 
-def test_an_alarm_that_the_next_segment_raises_ends_by_itself(small_disk):  # noqa: F811
+@pytest.mark.parametrize("waiting_count", [0, 16])
+def test_an_alarm_that_the_next_segment_raises_ends_by_itself(small_disk, waiting_count):  # noqa: F811
     subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
     with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB", "segment_bytes=8 MiB"])) as node:
         node.start()
-        consumer, conn = node.amqp("q"), node.amqp(confirms=True, capabilities={})
+        consumer, conn = node.amqp("q"), node.amqp("waiting", confirms=True, capabilities={})
+        for _ in range(waiting_count):
+            settled_publish(conn, 1, "", "waiting", BODY, PERSISTENT)
         consumer.call(1, "basic.consume", queue="q", no_ack=True)
         leave_headroom(node, 128, 6)
         # The next segment is allocated when half of the active one is used.
-        for _ in range(40):
+        for _ in range(40 - waiting_count):
             assert settled_publish(conn, 1, "", "q", BODY, PERSISTENT).name == "basic.ack"
             consumer.expect(1, "basic.deliver")
         until(lambda: "disk alarm raised" in node.log_tail(), "the alarm")
         until(lambda: node.watermarks()["alarms"] == [], "the end of the alarm")
         assert settled_publish(conn, 1, "", "q", b"last", PERSISTENT).name == "basic.ack"
+        node.kill9()
+        node.start()
+        assert ready_count(node.amqp(), 1, "waiting") == waiting_count
+
+
+def test_an_alarm_ends_by_itself_if_the_disk_has_no_space_for_another_segment(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=1MB", "segment_bytes=8 MiB"])) as node:
+        node.start()
+        consumer, conn = node.amqp("q"), node.amqp("waiting", confirms=True, capabilities={})
+        consumer.call(1, "basic.consume", queue="q", no_ack=True)
+        settled_publish(conn, 1, "", "waiting", BODY, PERSISTENT)
+        (small_disk / "other").write_bytes(bytes(shutil.disk_usage(small_disk).free - 6 * MIB))
+        for _ in range(160):
+            assert settled_publish(conn, 1, "", "q", BODY, PERSISTENT).name == "basic.ack"
+            consumer.expect(1, "basic.deliver")
+        node.kill9()
+        node.start()
+        assert ready_count(node.amqp(), 1, "waiting") == 1
 
 
 def test_only_the_publisher_to_a_growing_queue_is_throttled(node):
