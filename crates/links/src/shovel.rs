@@ -80,7 +80,7 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
         let protocol = read_protocol(&mut keys, "dest-protocol")?;
         (protocol, keys.take_uris("dest-uri", protocol, "/")?)
     };
-    let source = read_source(&mut keys, source_protocol, context)?;
+    let source = read_source(&mut keys, source_protocol, destination_protocol, context)?;
     let consumer = read_consumer(&mut keys, context)?;
 
     let queue = read_queue(&mut keys, "dest", destination_protocol, context)?;
@@ -339,19 +339,28 @@ fn read_queue(
 fn read_source(
     keys: &mut DefinitionReader,
     protocol: Protocol,
+    destination_protocol: Protocol,
     context: &ShovelContext<'_>,
 ) -> Result<Source, String> {
+    let exchange = keys.take_name("src-exchange")?;
+    // An HTTP shovel must be able to give its own queue no delivery limit.
+    let has_exchange = exchange.as_ref().is_some_and(|name| !name.is_empty());
+    let own_arguments = if has_exchange && destination_protocol == Protocol::Http {
+        keys.take_table("src-queue-args")?
+    } else {
+        Table::empty()
+    };
     let queue = read_queue(keys, "src", protocol, context)?;
     let key = keys
         .take_name("src-exchange-key")?
         .unwrap_or_else(Name::empty);
-    match (queue, keys.take_name("src-exchange")?) {
-        (Some(_), Some(exchange)) if !exchange.is_empty() => {
+    match (queue, exchange) {
+        (Some(_), _) if has_exchange => {
             Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
         }
         (Some(queue), _) => Ok(Source::Queue(queue)),
         (None, Some(exchange)) => Ok(Source::Exchange {
-            queue: Queue::new(context.unique_name(), Table::empty()),
+            queue: Queue::new(context.unique_name(), own_arguments),
             exchange,
             key,
         }),

@@ -75,8 +75,7 @@ pub(super) async fn prepare_source(
     )
 }
 
-/// Has the broker compare an existing queue with its definition. A user who may not configure the
-/// queue cannot ask for that, and is trusted.
+/// Has the broker compare an existing queue with its definition.
 async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Result<(), LinkError> {
     if !matches!(source, BrokerConnection::Amqp091(_)) {
         return Ok(());
@@ -86,14 +85,34 @@ async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Resul
         return Ok(());
     }
     let declare = Request::QueueDeclare(queue.declare_request(false));
-    let mut result = source.try_call(declare, ACCESS_REFUSED).await;
-    if let Err(error) = &mut result
-        && error.reply_code == Some(PRECONDITION_FAILED)
-    {
-        error.text += "; give all arguments of the queue in src-queue-args, or move its messages to a \
-                       local queue with another shovel, because a delivery limit could discard them";
-    }
-    result.map(drop)
+    let Err(mut error) = source.call(declare).await else {
+        return Ok(());
+    };
+    let fix = match error.reply_code {
+        Some(PRECONDITION_FAILED) if is_transient_or_auto_delete(&error) => {
+            return source.reopen_channel().await;
+        }
+        Some(PRECONDITION_FAILED) => "give all of its arguments in src-queue-args",
+        Some(ACCESS_REFUSED) => "grant configure permission on it",
+        Some(_) | None => return Err(error),
+    };
+    error.text = format!(
+        "{}; the broker must confirm that the queue has no delivery limit: {fix}, or move its messages \
+         to a local queue with another shovel",
+        error.text
+    );
+    Err(error)
+}
+
+/// Whether a declaration was refused for a property that only a classic queue can have. RabbitMQ says
+/// that only in its text.
+fn is_transient_or_auto_delete(error: &LinkError) -> bool {
+    [
+        "inequivalent arg 'durable'",
+        "inequivalent arg 'auto_delete'",
+    ]
+    .iter()
+    .any(|start| error.text.contains(start))
 }
 
 impl Forwarder {

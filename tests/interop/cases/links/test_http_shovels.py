@@ -269,6 +269,15 @@ def test_another_broker_must_confirm_that_its_queue_has_no_delivery_limit(here, 
     assert here.count("a") == 1 and not receiver.requests
 
 
+def test_an_exchange_of_another_broker_is_a_source_with_a_classic_queue(here, receiver):
+    with contextlib.closing(Wire(here, is_foreign=True)) as wire:
+        here.shovel(src_uri=wire.uri, src_exchange="amq.fanout", src_queue_args={"x-queue-type": "classic"},
+                    dest_uri=receiver.url)
+        here.reaches(state="running")
+        here.publish("", [b"m"], "amq.fanout")
+        until(lambda: receiver.accepted == [b"m"])
+
+
 def test_responses_have_limits_and_redirects_are_not_followed(here, receiver):
     here.declare("a")
     here.publish("a", numbers(0, 2))
