@@ -349,8 +349,7 @@ impl Corrector<'_, '_> {
                 return Ok(Step::DeleteDocuments { after });
             }
             Action::DeleteSeries(selection) => {
-                let deleted_id = &mut self.state.details.series_deleted_id;
-                *deleted_id = (*deleted_id).max(Some(selection.last_id));
+                selection.record_in(&mut self.state.details.deletions, position.deleted_id + 1);
                 run.times = selection.times();
                 selection.for_each_series(self.tables, &mut |number| {
                     run.numbers.include(number);

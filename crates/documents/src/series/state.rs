@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::alerts::AlertState;
+use super::correction::Selection;
 use super::limits::EarlierLimits;
 use super::reading_rule::{ReadingRule, RuleHistory};
 use super::scattered::MarkedRange;
@@ -70,9 +71,9 @@ pub(super) struct Details {
     pub(super) scattered_devices: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) marked_range: Option<MarkedRange>,
-    /// The last document whose readings a deletion of series may have removed from the rollups.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) series_deleted_id: Option<u64>,
+    /// The deletions of series, each with the documents that were stored at its time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) deletions: Vec<Selection>,
     /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
     /// The earliest and the latest time of a reading.
@@ -165,7 +166,7 @@ impl State {
             .scattered_devices
             .clone_from(&source.details.scattered_devices);
         self.details.marked_range = source.details.marked_range;
-        self.details.series_deleted_id = source.details.series_deleted_id;
+        self.details.deletions.clone_from(&source.details.deletions);
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
         self.details

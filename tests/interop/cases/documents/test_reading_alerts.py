@@ -356,6 +356,25 @@ def test_a_deletion_corrects_an_excursion_whose_rollups_were_deleted(node):
     until(lambda: excursions(own.api()) == [["cold/a", at(10), at(300), 12]])
 
 
+def test_a_late_reading_finds_its_successor_after_the_rollups_were_deleted(node):
+    own = start(node)
+    send(own, by_minute("a", [4] * 21 + [9, 4], first=15))
+    documents(own.api())
+    correct(own.api(), DELETE_SERIES, {"from": at(15), "to": at(120)})
+    send(own, by_minute("a", [9], first=10) + by_minute("b", [9, 9, 4]))
+    assert until(lambda: excursions(own.api())) == [["cold/b", at(0), at(10), 9]]
+
+
+def test_a_deletion_joins_two_runs_after_the_rollups_of_one_were_deleted(node):
+    own = start(node, alerts=[WARM | {"for_seconds": 600}])
+    send(own, by_minute("a", [12, 12, -127], first=15) + by_minute("a", [4], first=45))
+    send(own, by_minute("a", [12, 12], first=30))
+    documents(own.api())
+    correct(own.api(), DELETE_SERIES, {"from": at(15), "to": at(30)})
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    assert until(lambda: excursions(own.api())) == [["cold/a", at(15), at(45), 12]]
+
+
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):
     alerts = [WARM | {"for_seconds": 0}]
     own = start(node, {"alert_url": receiver.url}, time_field="misspelt", alerts=alerts)

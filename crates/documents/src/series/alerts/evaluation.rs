@@ -28,8 +28,6 @@ use crate::series::tables::Tables;
 const SERIES_PER_SELECT: usize = 256;
 /// Series that are less late than this share a statement.
 const LATENESS_MS_MIN: i64 = 60_000;
-/// The finest rollups give one reading in each minute, so a shorter gap does not prevent a split.
-const GAP_SECONDS_MIN: i64 = 120;
 
 /// Collects the readings of the fields that have limits, and evaluates them.
 #[derive(Default)]
@@ -470,12 +468,11 @@ fn may_hide_excursion(parts: &[Span], run: &Span, readings: &[Reading], seconds:
         .chain(parts.iter().map(|part| (part.first.time, part.last.time)))
         .collect();
     known.sort_unstable();
-    let gap_seconds_min = seconds.cast_signed().max(GAP_SECONDS_MIN);
     let mut known_until = run.first.time;
     known.into_iter().any(|(from, to)| {
         let gap_ms = from - known_until;
         known_until = known_until.max(to);
-        gap_ms / 1000 >= gap_seconds_min
+        gap_ms / 1000 >= seconds.cast_signed()
     })
 }
 

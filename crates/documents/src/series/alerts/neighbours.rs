@@ -12,6 +12,7 @@ use super::span::Span;
 use super::table::sql_list;
 use crate::Error;
 use crate::document::Row;
+use crate::series::correction::Selection;
 use crate::series::state::State;
 use crate::series::summary::{CLOCK_AHEAD_MS_MAX, Reading, Resolution, Summary};
 use crate::series::tables::{
@@ -196,6 +197,11 @@ impl<'a> Lookup<'a> {
         wanted.map(|(from, _)| *from).min().unwrap_or(0)
     }
 
+    fn latest(&self) -> i64 {
+        let wanted = self.successors.iter().chain(&self.ranges);
+        wanted.map(|(_, to)| *to).max().unwrap_or(0)
+    }
+
     /// Returns the lowest id that a needed reading can have, because readings that arrived earlier
     /// are sorted before the needed time.
     fn first_id(&self) -> i64 {
@@ -204,10 +210,8 @@ impl<'a> Lookup<'a> {
 
     /// Chooses the resolution, and returns the starts of the first and last period to search.
     fn plan(&mut self, latest: Reading, state: &State) -> (i64, i64) {
-        let wanted = self.successors.iter().chain(&self.ranges);
         let from = self.earliest();
-        let to = wanted.map(|(_, to)| *to).max().unwrap_or(0);
-        let to = to.min(latest.time).max(from);
+        let to = self.latest().min(latest.time).max(from);
         let usable = Resolution::ALL.into_iter().find(|resolution| {
             resolution.select(state.details.deleted_before) <= from
                 && (to - from) / resolution.milliseconds() < PERIODS_MAX
@@ -304,26 +308,42 @@ impl Search<'_, '_> {
         self.read_by_arrival(&mut affected, range.first_id..=range.last_id)
     }
 
-    /// Searches the documents of runs whose rollups a deletion of series may have removed.
+    /// Searches the documents whose rollups a deletion of series has removed.
     fn read_deleted(&mut self, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
-        let Some(last_id) = self.state.details.series_deleted_id else {
-            return Ok(());
-        };
-        let mut affected: Vec<_> = lookups
-            .iter_mut()
-            .filter(|lookup| {
-                lookup
-                    .first_span_id
-                    .is_some_and(|id| id <= last_id.cast_signed())
-            })
-            .map(|lookup| &mut **lookup)
-            .collect();
+        let deletions = self.state.details.deletions.iter();
+        let selectors = deletions
+            .map(Selection::parse)
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut last_id = 0;
+        let mut affected = Vec::new();
+        let mut first_ids = Vec::new();
+        for lookup in lookups {
+            let own: Vec<_> = selectors
+                .iter()
+                .filter(|own| lookup.first_id() <= own.selection.last_id.cast_signed())
+                .filter(|own| {
+                    own.overlaps(
+                        lookup.topic,
+                        lookup.field,
+                        lookup.earliest(),
+                        lookup.latest(),
+                    )
+                })
+                .map(|own| own.selection)
+                .collect();
+            if let (Some(first), Some(last)) = (own.first(), own.last()) {
+                last_id = last_id.max(last.last_id);
+                let first_id = lookup.first_id().max(first.first_id.cast_signed());
+                first_ids.push(first_id.min(lookup.first_span_id.unwrap_or(i64::MAX)));
+                affected.push(&mut **lookup);
+            }
+        }
         if affected.is_empty() {
             return Ok(());
         }
         let first_kept_id = tables::first_id(self.tables)?;
-        for lookup in &mut affected {
-            lookup.is_incomplete |= Some(first_kept_id) > lookup.first_span_id;
+        for (lookup, first_id) in affected.iter_mut().zip(first_ids) {
+            lookup.is_incomplete |= first_kept_id > first_id;
         }
         self.read_by_arrival(&mut affected, 0..=last_id)
     }

@@ -15,12 +15,14 @@ use crate::sink::pool::READ_TIMEOUT;
 
 /// The limit on the texts of a selection together, which the journal records also on a full disk.
 const TEXT_BYTES_MAX: usize = 16 << 10;
+/// Further recorded deletions are replaced by one that selects everything.
+const RECORDED_DELETIONS_MAX: usize = 8;
 
 /// A preview fails if its filter takes this long for one document.
 const DOCUMENT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The conditions of a deletion, all of which must hold.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
     /// An MQTT topic filter.
     pub topic: Option<String>,
@@ -50,15 +52,15 @@ pub struct Preview {
 }
 
 /// A selection with its parsed filters.
-pub(super) struct Selector<'a> {
-    pub(super) selection: &'a Selection,
+pub(in crate::series) struct Selector<'a> {
+    pub(in crate::series) selection: &'a Selection,
     topic: Option<TopicMatcher>,
     routing_key: Option<TopicMatcher>,
     filter: Option<DocumentMatcher>,
 }
 
 impl Selection {
-    pub(super) fn parse(&self) -> Result<Selector<'_>, Error> {
+    pub(in crate::series) fn parse(&self) -> Result<Selector<'_>, Error> {
         let mut selector = Selector {
             selection: self,
             topic: None,
@@ -106,6 +108,21 @@ impl Selection {
         })
     }
 
+    /// Adds this deletion of series to the recorded ones. `first_id` is the oldest stored document.
+    pub(super) fn record_in(&self, deletions: &mut Vec<Self>, first_id: u64) {
+        deletions.push(Self {
+            first_id,
+            ..self.clone()
+        });
+        if deletions.len() > RECORDED_DELETIONS_MAX {
+            *deletions = vec![Self {
+                first_id: deletions.first().map_or(first_id, |own| own.first_id),
+                last_id: self.last_id,
+                ..Self::default()
+            }];
+        }
+    }
+
     fn validate(&self) -> Result<(), Error> {
         let texts = [&self.topic, &self.field, &self.filter];
         if texts.into_iter().flatten().map(String::len).sum::<usize>() > TEXT_BYTES_MAX {
@@ -133,6 +150,12 @@ impl Selector<'_> {
     pub(super) fn has_series(&self, topic: &str, field: &str) -> bool {
         let wanted = self.selection.field.as_deref();
         wanted.is_none_or(|wanted| wanted == field) && self.has_topic(topic)
+    }
+
+    /// Whether a series has selected rollups between two times, which are both included.
+    pub(in crate::series) fn overlaps(&self, topic: &str, field: &str, from: i64, to: i64) -> bool {
+        let times = self.selection.times();
+        times.first <= to && from <= times.last && self.has_series(topic, field)
     }
 
     pub(super) fn has_document(
