@@ -423,8 +423,11 @@ impl<D: Disk> Engine<D> {
         (self.context.notifier.wake)();
     }
 
+    /// Lets the leaders react to a change of the nodes. Their disk space is updated at once, because
+    /// publishers that are no longer blocked must not be refused until the next tick.
     fn wake_leaders(&mut self) {
         for (group, replica) in &mut self.replicas {
+            replica.update_quorum_disk_space(&self.context);
             if replica.is_raft_leader() {
                 replica.wake();
                 self.awake.insert(*group);

@@ -48,6 +48,8 @@ pub struct Leadership {
     /// Whether the commit index has stopped for good.
     pub(crate) has_ended: AtomicBool,
     pub(crate) has_disk_space: AtomicBool,
+    /// What has been appended since a majority last had disk space.
+    pub(crate) bytes_without_space: AtomicU64,
     /// The position in the log for a requested checkpoint, once it is committed.
     pub(crate) checkpoint_position: Mutex<Option<CheckpointPosition>>,
     pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
@@ -172,6 +174,12 @@ impl Leadership {
     /// Whether a majority has disk space for more messages.
     pub fn has_disk_space(&self) -> bool {
         self.has_disk_space.load(Ordering::Relaxed)
+    }
+
+    /// Returns what earlier batches have appended since a majority last had disk space.
+    #[doc(hidden)]
+    pub fn bytes_without_space(&self) -> u64 {
+        self.bytes_without_space.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the facts, in all groups, that are buffered and not yet appended to the

@@ -304,6 +304,12 @@ impl Drop for Proposal<'_> {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }
 
+        if !leadership.has_disk_space() {
+            leadership
+                .bytes_without_space
+                .fetch_add(self.bytes, Ordering::Relaxed);
+        }
+
         let mut outbox = leadership.outbox.lock();
         outbox.batches -= 1;
         outbox.busy_since_tick = None;

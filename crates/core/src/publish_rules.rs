@@ -67,7 +67,7 @@ pub(crate) fn drops_while_offline(qos: u8, is_connected: bool, queues_qos0: bool
 /// Whether the disk has room for a message. A message that is not written needs none.
 #[inline]
 pub(crate) fn fits_on_disk(log: &dyn Log, is_written: bool, bytes: u64) -> bool {
-    !is_written || log.has_room(bytes)
+    !is_written || log.has_room_for_message(bytes)
 }
 
 /// Whether a message is persistent. If it reaches a quorum queue or a stream, it is persistent in

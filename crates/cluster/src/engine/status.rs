@@ -172,7 +172,11 @@ impl<D: Disk> Engine<D> {
             .values()
             .filter_map(|replica| replica.leader_state.as_ref());
         let nodes = &self.context.nodes;
-        nodes.others().any(|id| !nodes.has_disk_space(id))
+        // This node's own alarm can end between two steps, so it counts if another node is lost.
+        let is_unavailable = |id| {
+            !nodes.has_disk_space(id) || (!nodes.is_alive(id) && !nodes.resources.has_disk_space)
+        };
+        nodes.others().any(is_unavailable)
             && leader_states.any(|leader| !leader.leadership.has_disk_space())
     }
 

@@ -168,6 +168,7 @@ impl<D: Disk> Replica<D> {
             is_log_closed: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             has_disk_space: AtomicBool::new(true),
+            bytes_without_space: AtomicU64::new(0),
             checkpoint_position: Mutex::new(None),
             approved_voters: Mutex::new(None),
             notifier: Arc::clone(&context.notifier),
@@ -331,7 +332,7 @@ impl<D: Disk> Replica<D> {
 
     /// Records whether a live majority has disk space. If no voter is known to lack space, the
     /// result is true even without a live majority, so that lost nodes do not look like full disks.
-    pub(super) fn update_quorum_disk_space(&self, context: &ReplicaContext<D>) {
+    pub(crate) fn update_quorum_disk_space(&self, context: &ReplicaContext<D>) {
         if let Some(leader) = &self.leader_state {
             let has_disk_space = self
                 .members
@@ -341,10 +342,13 @@ impl<D: Disk> Replica<D> {
                     .voters
                     .iter()
                     .all(|id| context.nodes.has_disk_space(*id));
-            leader
-                .leadership
+            let leadership = &leader.leadership;
+            leadership
                 .has_disk_space
                 .store(has_disk_space, Ordering::Relaxed);
+            if has_disk_space {
+                leadership.bytes_without_space.store(0, Ordering::Relaxed);
+            }
         }
     }
 

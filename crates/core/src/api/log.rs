@@ -26,6 +26,12 @@ pub trait Log {
     /// publishes that need the journal are then refused.
     fn has_room(&self, bytes: u64) -> bool;
 
+    /// Like [`Log::has_room`], for a message that is being published. Publishers are blocked only
+    /// after their current message, so the log may allow more for those.
+    fn has_room_for_message(&self, bytes: u64) -> bool {
+        self.has_room(bytes)
+    }
+
     /// Whether there is disk space for a single record of up to `_bytes`, which may be very large,
     /// such as that of a transaction. Call it once, just before the append.
     fn has_room_for_record(&self, _bytes: u64) -> bool {

@@ -10,6 +10,7 @@ import pytest
 import install
 import management
 import mqtt_node
+import rawamqp
 from cluster import Cluster, group
 from support.cluster_traffic import PERSISTENT, SMALL_FILES, add_vhost, at_leader, channel, publish, stored
 from support.polling import until
@@ -125,6 +126,27 @@ def test_a_leader_with_an_alarm_hands_over_and_is_named(resource):
             until(lambda: "alarm" in {one["kind"] for one in witness.api().get("doctor")["findings"]}, "the doctor")
         wait_until_healthy(cluster, witness)
         assert stored(cluster, "q") == {b"before", b"after"}
+
+
+def test_no_publish_is_refused_when_the_disk_alarm_of_a_majority_begins_or_ends():
+    verb, raised, normal = ALARMS["disk"]
+    with Cluster(3) as cluster:
+        publish(cluster, "q", [])
+        follower, absent = cluster.followers()
+        absent.stop()
+        conn = rawamqp.Conn.open(":".join(map(str, cluster.leader().address("amqp"))),
+                                 capabilities={"connection.blocked": True})
+        conn.channel(1)
+        conn.call(1, "confirm.select")
+        for _ in range(5):
+            follower.ctl(verb, raised)
+            while True:
+                conn.publish(1, "", "q", b"m", {"delivery_mode": 2})
+                if (event := conn.read()).name != "basic.ack":
+                    break
+            assert event.name == "connection.blocked"
+            follower.ctl(verb, normal)
+            assert {conn.read().name, conn.read().name} == {"connection.unblocked", "basic.ack"}
 
 
 def test_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():

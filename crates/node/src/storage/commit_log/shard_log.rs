@@ -157,6 +157,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 4096;
 const OBJECT_OVERHEAD_BYTES: u64 = 128;
 /// While a majority lacks disk space, the resumption table may write this fraction of a segment.
 const RESERVE_SHARE_DIVISOR: u64 = 16;
+/// The messages that were under way when that began may take this fraction.
+const MESSAGE_SHARE_DIVISOR: u64 = 8;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
@@ -220,8 +222,20 @@ impl Log for ShardLog<'_> {
             && self.has_local_room(bytes)
     }
 
+    fn has_room_for_message(&self, bytes: u64) -> bool {
+        let is_admitted = self.progress.leadership().is_none_or(|leadership| {
+            leadership.has_disk_space() || {
+                let total_bytes = leadership.bytes_without_space() + self.appended_bytes() + bytes;
+                !self
+                    .journal
+                    .is_longer_than_segment(total_bytes * MESSAGE_SHARE_DIVISOR)
+            }
+        });
+        is_admitted && self.has_local_room(bytes)
+    }
+
     fn has_room_for_record(&self, bytes: u64) -> bool {
-        if !self.has_room(bytes) {
+        if !self.has_room_for_message(bytes) {
             return false;
         }
         if self.journal.is_longer_than_segment(bytes) {
