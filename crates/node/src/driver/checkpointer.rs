@@ -30,6 +30,7 @@ use self::round::Round;
 use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::resources::alarms::Alarm;
+use crate::resources::monitor::watermarks::is_in_last_segments;
 
 /// A request that wakes the checkpointer before its next periodic check.
 pub(crate) enum CheckpointRequest {
@@ -186,7 +187,7 @@ impl LastCheckpoint {
         // A segment that a few messages keep needs two checkpoints: before and after their copy.
         let is_urgent = urgent_checkpoint_bytes(node).is_some_and(|threshold| {
             unneeded.max(growth_bytes) >= checkpoint_cost_bytes.max(threshold)
-                && age_ms >= self.took_ms
+                && (age_ms >= self.took_ms || is_in_last_segments(node))
         });
         // Only a checkpoint finds out that a follower or a snapshot no longer needs the log.
         let may_release_log = node.cluster.is_some()

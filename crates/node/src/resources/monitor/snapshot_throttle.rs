@@ -2,6 +2,7 @@
 //!
 //! The journal must keep everything that is written until the follower has the snapshot, even messages
 //! that have been consumed. Under steady traffic, the follower could otherwise never catch up.
+//! A checkpoint has the same effect until it ends, but only the last segments before the alarm matter.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use menzil_base::log;
 use menzil_core::Stage;
 
+use super::watermarks::is_in_last_segments;
 use crate::driver::Node;
 
 /// The rate is halved each time that the journal has written this fraction of the headroom.
@@ -41,7 +43,10 @@ impl SnapshotThrottle {
         let is_sending = alarms.snapshot_count.load(Ordering::Relaxed) > 0;
         let disk = alarms.pressure.lock().disk;
         let written_bytes = node.journal.counters().bytes;
-        let factor = self.update(Instant::now(), is_sending, disk, written_bytes);
+        let mut factor = self.update(Instant::now(), is_sending, disk, written_bytes);
+        if alarms.is_checkpointing.load(Ordering::Relaxed) && is_in_last_segments(node) {
+            factor = factor.max(1);
+        }
         alarms.own_charge_factor.store(factor, Ordering::Relaxed);
     }
 
