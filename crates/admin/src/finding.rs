@@ -46,6 +46,9 @@ pub(crate) struct Finding {
     /// Whether it is about this node's file of a virtual host, which another node may lead.
     #[serde(skip)]
     pub(crate) is_of_local_file: bool,
+    /// Whether `object` is a collection, for a kind that can also be about other objects.
+    #[serde(skip)]
+    pub(crate) is_of_collection: bool,
 }
 
 /// Findings of equal severity are listed in this order.
@@ -163,6 +166,7 @@ impl Finding {
             link: None,
             client_id: None,
             is_of_local_file: false,
+            is_of_collection: false,
         }
     }
 

@@ -157,6 +157,7 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     };
     Finding {
         object_type,
+        is_of_collection: blocked.backlog.kind == BacklogKind::Collection,
         client_id: (blocked.cause.kind == BacklogKind::Session)
             .then(|| text_of(blocked.cause.name.as_bytes())),
         ..Finding::new(Kind::PublishersBlocked, &object, text, fix).serious_if(true)

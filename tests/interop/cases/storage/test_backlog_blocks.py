@@ -16,6 +16,7 @@ import rawmqtt
 from clustering.test_cluster_disks import SmallDisks
 from conftest import ready_count, settled_publish
 from mqtt_node import Node
+from support.alert_receiver import listed
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
@@ -326,6 +327,8 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
             node.start()
             reason, count = flood(node.amqp(confirms=True), "amq.topic", "t", body, wait_until_stored)
             assert "collection 'readings'" in reason and count == 0
+        # The key decides who may see and silence the alert.
+        until(lambda: "vhost:/:collection:readings:publishers_blocked" in listed(node.api()), "the alert")
         other = node.amqp(confirms=True)
         assert settled_publish(other, 1, "amq.topic", "small", body, PERSISTENT).name == "basic.ack"
         publisher = node.amqp(confirms=True)
