@@ -39,7 +39,10 @@ const MARGIN_BYTES: u64 = 8 << 20;
 /// The part of the margin that a cluster member may use if its series are needed.
 pub(crate) const USABLE_MARGIN_BYTES: u64 = MARGIN_BYTES / 2;
 
-/// The smallest share.
+/// On a small volume, a larger part of the remaining space would get the collection blocked.
+const SHARES_PER_HEADROOM: u64 = 4;
+
+/// The smallest share, unless it exceeds that part.
 const SHARE_BYTES_MIN: u64 = 16 << 20;
 const DEVICE_SHARE_BYTES_MIN: u64 = SHARE_BYTES_MIN / 2;
 
@@ -145,7 +148,8 @@ impl DiskBudget {
         if target.ingest.store.is_sqlite()
             && let Some(headroom) = disk_headroom(&target.ingest.node, target.shard)
         {
-            let share_bytes = (headroom.reserved_bytes / 3).max(SHARE_BYTES_MIN);
+            let share_bytes = (headroom.reserved_bytes / 3)
+                .max(SHARE_BYTES_MIN.min(headroom.bytes / SHARES_PER_HEADROOM));
             return share_bytes
                 .saturating_sub(*self.used_share_bytes.get_or_insert(0))
                 .saturating_add(self.reusable_bytes());

@@ -89,6 +89,21 @@ def test_rollups_take_only_a_share_near_the_limit_until_waiting_documents_take_m
         until(lambda: listed(own)["count"] == 10 and "series_paused" not in findings(own), limit=120)
 
 
+def test_rollups_do_not_get_their_collection_blocked_on_a_small_volume(small_disk, until):
+    subprocess.run(["mount", "-o", "remount,size=130m", small_disk], check=True)
+    with contextlib.closing(Node(small_disk / "data", ["ingest_wait_seconds=1"])) as own:
+        own.start()
+        set_rule(own, series=None)
+        fields = {f"f{n}": n for n in range(100)}
+        send(own, one_each(*({"ts": START - days * DAY} | fields for days in range(8000))))
+        until(lambda: listed(own)["count"] == 8000, limit=60)
+        set_rule(own)
+        until(lambda: "series_paused" in findings(own), limit=120)
+        send(own, one_each({"ts": START, "f1": 1}))
+        until(lambda: listed(own)["count"] == 8001, limit=60)
+        assert "publishers_blocked" not in findings(own)
+
+
 def test_a_rebuild_near_the_limit_needs_no_share(small_disk, until):
     subprocess.run(["mount", "-o", "remount,size=400m", small_disk], check=True)
     with contextlib.closing(Node(small_disk / "data", ["segment_bytes=1 MiB", "ingest_wait_seconds=1"])) as own:
