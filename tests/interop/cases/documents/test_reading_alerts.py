@@ -349,7 +349,7 @@ def test_a_late_reading_does_not_erase_an_excursion_whose_rollups_were_deleted(n
 
 def test_a_deletion_corrects_an_excursion_whose_rollups_were_deleted(node):
     own = start(node, alerts=[WARM | {"for_seconds": 1800}])
-    send(own, by_minute("a", [4, 327.67] + [12] * 58 + [4]))
+    send(own, by_minute("a", [327.67] + [12] * 58 + [4], first=5))
     until(lambda: excursions(own.api()))
     correct(own.api(), DELETE_SERIES, {"from": at(0), "to": at(285)})
     correct(own.api(), DELETE, {"filter": {"celsius": 327.67}})

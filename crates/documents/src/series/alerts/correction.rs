@@ -107,7 +107,7 @@ impl Tables<'_> {
                     .readings_out_of_range()
                     .any(|own| run.has_lost(own))
             {
-                lookup.want_span(&run.span);
+                lookup.want_span(&run.span, &run.deleted_ids);
                 if let Some(end) = run.span.end {
                     lookup.want_all(end.time, end.time);
                 }

@@ -331,7 +331,7 @@ impl<'a> Check<'a> {
             if !self.is_out_of_range(reading) {
                 next_in_range = reading.time;
                 if let Some(span) = span.filter(|span| span.last.supersedes(reading)) {
-                    lookup.want_span(span);
+                    lookup.want_span(span, &[]);
                 }
             } else if span.is_none() {
                 lookup.want_successor(reading.time, next_in_range);

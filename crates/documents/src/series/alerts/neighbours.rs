@@ -176,9 +176,12 @@ impl<'a> Lookup<'a> {
     }
 
     /// Asks for all readings of a stored run.
-    pub(super) fn want_span(&mut self, span: &Span) {
+    pub(super) fn want_span(&mut self, span: &Span, deleted_ids: &[i64]) {
         self.want_all(span.first.time, span.last.time);
-        let ids = span.readings_out_of_range().map(|reading| reading.id);
+        let ids = span
+            .readings_out_of_range()
+            .map(|reading| reading.id)
+            .filter(|id| !deleted_ids.contains(id));
         self.first_span_id = ids.chain(self.first_span_id).min();
     }
 

@@ -10,7 +10,7 @@ use crate::Error;
 use crate::document::Row;
 use crate::series::arrivals::Arrival;
 use crate::series::summary::{Reading, Summary};
-use crate::series::{Resolution, readings};
+use crate::series::{Resolution, readings, tables};
 use crate::sink::compact_json_bytes;
 
 /// How long one step evaluates a filter.
@@ -59,7 +59,9 @@ impl Corrector<'_, '_> {
         }
 
         if !selected.is_empty() {
+            let first_id = tables::first_id(self.tables)?.cast_unsigned();
             self.delete_rows(&selected)?;
+            self.advance_series_deletions(first_id)?;
             if self.run.correction.position.has_series() {
                 let readings = self.readings_of(&selected)?;
                 self.mark_stale(&readings)?;
@@ -142,6 +144,19 @@ impl Corrector<'_, '_> {
              bytes = CASE WHEN bytes > {bytes} THEN bytes - {bytes} ELSE 0 END WHERE name = '{name}'"
         ))?;
         self.run.outcome.documents += count;
+        Ok(())
+    }
+
+    /// Keeps alerts from taking the deletion of the oldest documents for their expiry. `previous_id` was
+    /// the lowest id before it.
+    fn advance_series_deletions(&mut self, previous_id: u64) -> Result<(), Error> {
+        let first_id = tables::first_id(self.tables)?.cast_unsigned();
+        let first_id = first_id.min(self.run.correction.position.last_id + 1);
+        for deletion in &mut self.state.details.deletions {
+            if deletion.first_id >= previous_id {
+                deletion.first_id = first_id;
+            }
+        }
         Ok(())
     }
 
