@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_core::{Shard, ShardSettings};
-use menzil_journal::Disk;
+use menzil_journal::{Disk, Space};
 use menzil_model::{Fact, ShardId};
 use raft::eraftpb::MessageType;
 
@@ -445,6 +445,7 @@ impl<D: Disk> Engine<D> {
         let ping = Ping {
             time_ms: self.context.now_ms,
             has_disk_space: self.context.nodes.resources.has_disk_space,
+            can_allocate: self.context.journal.space() == Space::Ample,
             has_memory_alarm: self.context.nodes.resources.has_memory_alarm,
             is_draining: self.context.nodes.is_draining,
             has_lost_receiver: !self.context.nodes.is_alive(to),

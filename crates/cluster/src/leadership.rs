@@ -48,7 +48,8 @@ pub struct Leadership {
     /// Whether the commit index has stopped for good.
     pub(crate) has_ended: AtomicBool,
     pub(crate) has_disk_space: AtomicBool,
-    /// What has been appended since a majority last had disk space.
+    pub(crate) can_store_messages: AtomicBool,
+    /// What has been appended since `can_store_messages` was last true.
     pub(crate) bytes_without_space: AtomicU64,
     /// The position in the log for a requested checkpoint, once it is committed.
     pub(crate) checkpoint_position: Mutex<Option<CheckpointPosition>>,
@@ -176,7 +177,13 @@ impl Leadership {
         self.has_disk_space.load(Ordering::Relaxed)
     }
 
-    /// Returns what earlier batches have appended since a majority last had disk space.
+    /// Whether a majority can store more messages, if only below its limit of free disk space.
+    #[doc(hidden)]
+    pub fn can_store_messages(&self) -> bool {
+        self.can_store_messages.load(Ordering::Relaxed)
+    }
+
+    /// Returns what earlier batches have appended since [`Self::can_store_messages`] was last true.
     #[doc(hidden)]
     pub fn bytes_without_space(&self) -> u64 {
         self.bytes_without_space.load(Ordering::Relaxed)

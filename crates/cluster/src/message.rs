@@ -42,6 +42,9 @@ pub(crate) struct Ping {
     pub(crate) time_ms: u64,
     /// Whether the sender's disk can take more messages.
     pub(crate) has_disk_space: bool,
+    /// Whether the sender's journal can still allocate segments, even if it is below its limit. Releases
+    /// up to 0.3 never set this flag.
+    pub(crate) can_allocate: bool,
     pub(crate) is_draining: bool,
     /// Release 0.2 ignores this flag, and never sets it.
     pub(crate) has_memory_alarm: bool,
@@ -73,9 +76,10 @@ const HAS_DISK_SPACE: u8 = 1;
 const IS_DRAINING: u8 = 2;
 const HAS_MEMORY_ALARM: u8 = 4;
 const HAS_LOST_RECEIVER: u8 = 8;
+const CAN_ALLOCATE: u8 = 16;
 /// The remaining bits hold `LOST_NODES_MAX - lost_nodes`. Releases up to 0.3 ignore them and send
 /// zeros, so their nodes never seem better connected than another.
-const LOST_NODES_SHIFT: u8 = 4;
+const LOST_NODES_SHIFT: u8 = 5;
 pub(crate) const LOST_NODES_MAX: u8 = u8::MAX >> LOST_NODES_SHIFT;
 
 // The flags of a Raft message.
@@ -94,6 +98,7 @@ impl Message {
             Body::Raft(envelope) => envelope.encode(out),
             Body::Ping(ping) => {
                 let flags = flag_if(ping.has_disk_space, HAS_DISK_SPACE)
+                    | flag_if(ping.can_allocate, CAN_ALLOCATE)
                     | flag_if(ping.is_draining, IS_DRAINING)
                     | flag_if(ping.has_memory_alarm, HAS_MEMORY_ALARM)
                     | flag_if(ping.has_lost_receiver, HAS_LOST_RECEIVER)
@@ -137,6 +142,7 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
             Body::Ping(Ping {
                 time_ms: reader.varint()?,
                 has_disk_space: flags & HAS_DISK_SPACE != 0,
+                can_allocate: flags & CAN_ALLOCATE != 0,
                 is_draining: flags & IS_DRAINING != 0,
                 has_memory_alarm: flags & HAS_MEMORY_ALARM != 0,
                 has_lost_receiver: flags & HAS_LOST_RECEIVER != 0,

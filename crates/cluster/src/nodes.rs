@@ -84,6 +84,11 @@ impl Nodes {
         node == self.local_id || self.others.get(&node).is_some_and(Peer::is_alive)
     }
 
+    /// Whether another node has reported that its journal can still allocate segments.
+    pub(crate) fn can_allocate(&self, node: NodeId) -> bool {
+        self.is_alive(node) && self.ping(node).is_some_and(|ping| ping.can_allocate)
+    }
+
     /// Whether the node's disk can take more messages.
     pub(crate) fn has_disk_space(&self, node: NodeId) -> bool {
         if node == self.local_id {

@@ -51,6 +51,7 @@ fn samples() -> Vec<Message> {
     let ping = Ping {
         time_ms: 1 << 41,
         has_disk_space: false,
+        can_allocate: true,
         is_draining: true,
         has_memory_alarm: true,
         has_lost_receiver: true,

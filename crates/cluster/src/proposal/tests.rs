@@ -37,6 +37,7 @@ fn leadership() -> Leadership {
         is_log_closed: AtomicBool::new(false),
         has_ended: AtomicBool::new(false),
         has_disk_space: AtomicBool::new(true),
+        can_store_messages: AtomicBool::new(true),
         bytes_without_space: AtomicU64::new(0),
         checkpoint_position: Mutex::new(None),
         approved_voters: Mutex::new(None),

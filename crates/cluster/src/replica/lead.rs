@@ -168,6 +168,7 @@ impl<D: Disk> Replica<D> {
             is_log_closed: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             has_disk_space: AtomicBool::new(true),
+            can_store_messages: AtomicBool::new(true),
             bytes_without_space: AtomicU64::new(0),
             checkpoint_position: Mutex::new(None),
             approved_voters: Mutex::new(None),
@@ -346,7 +347,18 @@ impl<D: Disk> Replica<D> {
             leadership
                 .has_disk_space
                 .store(has_disk_space, Ordering::Relaxed);
-            if has_disk_space {
+            // The host checks this node's own journal for each message.
+            let nodes = &context.nodes;
+            let can_store_messages = has_disk_space
+                || self.members.has_quorum(|id| {
+                    id == nodes.local_id
+                        || nodes.can_allocate(id)
+                        || (nodes.is_alive(id) && nodes.has_disk_space(id))
+                });
+            leadership
+                .can_store_messages
+                .store(can_store_messages, Ordering::Relaxed);
+            if can_store_messages {
                 leadership.bytes_without_space.store(0, Ordering::Relaxed);
             }
         }

@@ -149,6 +149,28 @@ def test_no_publish_is_refused_when_the_disk_alarm_of_a_majority_begins_or_ends(
             assert {conn.read().name, conn.read().name} == {"connection.unblocked", "basic.ack"}
 
 
+def test_a_message_that_has_begun_to_arrive_is_stored_during_the_disk_alarm_of_a_majority():
+    verb, raised, normal = ALARMS["disk"]
+    with Cluster(3, ["segment_bytes=1 MiB"]) as cluster:
+        publish(cluster, "q", [])
+        leader = cluster.leader()
+        conn = rawamqp.Conn.open(":".join(map(str, leader.address("amqp"))), capabilities={"connection.blocked": True})
+        conn.channel(1)
+        conn.call(1, "confirm.select")
+        frames = conn.publish_frames(1, "", "q", bytes(MIB // 2), {"delivery_mode": 2})
+        conn.send_bytes(frames[:-100])
+        for follower in cluster.followers():
+            follower.ctl(verb, raised)
+        until(lambda: "too few cluster nodes have disk space" in leader.log, "the block")
+        conn.send_bytes(frames[-100:])
+        # The message waits instead if the leader had not read its start.
+        if (event := conn.read()).name == "connection.blocked":
+            for follower in cluster.followers():
+                follower.ctl(verb, normal)
+            event = conn.expect(1, "basic.ack", "basic.nack")
+        assert event.name == "basic.ack"
+
+
 def test_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():
     with Cluster(3) as cluster:
         alarmed = cluster.followers()[0]

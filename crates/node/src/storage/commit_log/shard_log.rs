@@ -157,7 +157,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 4096;
 const OBJECT_OVERHEAD_BYTES: u64 = 128;
 /// While a majority lacks disk space, the resumption table may write this fraction of a segment.
 const RESERVE_SHARE_DIVISOR: u64 = 16;
-/// The messages that were under way when that began may take this fraction.
+/// The messages that were under way when a majority's disks became full may take this fraction.
 const MESSAGE_SHARE_DIVISOR: u64 = 8;
 
 impl Log for ShardLog<'_> {
@@ -224,7 +224,7 @@ impl Log for ShardLog<'_> {
 
     fn has_room_for_message(&self, bytes: u64) -> bool {
         let is_admitted = self.progress.leadership().is_none_or(|leadership| {
-            leadership.has_disk_space() || {
+            leadership.can_store_messages() || {
                 let total_bytes = leadership.bytes_without_space() + self.appended_bytes() + bytes;
                 !self
                     .journal
