@@ -107,12 +107,11 @@ async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Resul
 /// Whether a declaration was refused for a property that only a classic queue can have. RabbitMQ says
 /// that only in its text.
 fn is_transient_or_auto_delete(error: &LinkError) -> bool {
-    [
-        "inequivalent arg 'durable'",
-        "inequivalent arg 'auto_delete'",
-    ]
-    .iter()
-    .any(|start| error.text.contains(start))
+    // The first mention is the broker's. The queue's name follows it.
+    error
+        .text
+        .split_once("inequivalent arg '")
+        .is_some_and(|(_, rest)| rest.starts_with("durable'") || rest.starts_with("auto_delete'"))
 }
 
 impl Forwarder {
