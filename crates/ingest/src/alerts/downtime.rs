@@ -25,10 +25,12 @@ pub(crate) struct Downtime {
 impl Downtime {
     /// Returns the total length of all interruptions, or `None` during one.
     pub(super) fn measure(&mut self, node: &Node) -> Option<i64> {
+        let now = node.clock.to_calendar_ms(node.clock.now_ms()).cast_signed();
         if node.alarms.has_capacity_alarm() {
+            // An alarm that is raised at the start counts from then.
+            self.accepted_at.get_or_insert(now);
             return None;
         }
-        let now = node.clock.to_calendar_ms(node.clock.now_ms()).cast_signed();
         let gap = (now - self.accepted_at.replace(now).unwrap_or(now)).abs();
         if gap > INTERRUPTION_MS_MIN {
             self.total_ms += gap;

@@ -385,6 +385,20 @@ def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):
     report_until(own, receiver, 4, ("warm:cold/a", "resolved"))
 
 
+def test_an_alarm_that_is_raised_at_the_start_makes_no_device_silent(node, receiver):
+    own = start(node, {"alert_url": receiver.url}, alerts=[DEAD | {"silent_seconds": 8}])
+    send(own, [reading("a", now(), 4)])
+    documents(own.api())
+    own.stop()
+    own.settings += ["--set", "disk_free_limit=1000000GB"]
+    own.start()
+    time.sleep(10)
+    resumed = time.time() * 1000
+    own.api().put("watermarks", {"disk_free_limit": 0})
+    receiver.wait(f"{COLLECTION}:dead:cold/a")
+    assert time.time() * 1000 - resumed >= 4000, "the time of the alarm has counted as silence"
+
+
 def test_alerts_start_and_end_while_the_series_are_paused(small_disk, receiver):
     settings = ["disk_free_limit=8 MiB", "segment_bytes=1 MiB", f"alert_url={receiver.url}"]
     with contextlib.closing(Node(small_disk / "data", settings)) as own:
