@@ -15,8 +15,8 @@ use crate::sink::pool::READ_TIMEOUT;
 
 /// The limit on the texts of a selection together, which the journal records also on a full disk.
 const TEXT_BYTES_MAX: usize = 16 << 10;
-/// Further recorded deletions are replaced by one that selects everything.
-const RECORDED_DELETIONS_MAX: usize = 8;
+/// Beyond this number, the oldest recorded deletions are merged into one that selects every series.
+const RECORDED_DELETIONS_MAX: usize = 64;
 
 /// A preview fails if its filter takes this long for one document.
 const DOCUMENT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -114,18 +114,29 @@ impl Selection {
             first_id,
             ..self.clone()
         });
-        if deletions.len() > RECORDED_DELETIONS_MAX {
-            *deletions = vec![Self {
-                first_id: deletions.first().map_or(first_id, |own| own.first_id),
-                last_id: self.last_id,
+        // Each transaction reads the recorded deletions, so their text has a limit too.
+        while (deletions.len() > RECORDED_DELETIONS_MAX
+            || deletions.iter().map(Self::text_bytes).sum::<usize>() > TEXT_BYTES_MAX)
+            && let [oldest, next, ..] = deletions.as_mut_slice()
+        {
+            *next = Self {
+                from: oldest.from.min(next.from),
+                to: oldest.to.zip(next.to).map(|(one, other)| one.max(other)),
+                first_id: oldest.first_id,
+                last_id: next.last_id,
                 ..Self::default()
-            }];
+            };
+            deletions.remove(0);
         }
     }
 
-    fn validate(&self) -> Result<(), Error> {
+    fn text_bytes(&self) -> usize {
         let texts = [&self.topic, &self.field, &self.filter];
-        if texts.into_iter().flatten().map(String::len).sum::<usize>() > TEXT_BYTES_MAX {
+        texts.into_iter().flatten().map(String::len).sum()
+    }
+
+    fn validate(&self) -> Result<(), Error> {
+        if self.text_bytes() > TEXT_BYTES_MAX {
             return Err(Error::Invalid(format!(
                 "the selection has more than {TEXT_BYTES_MAX} bytes: divide it into several requests"
             )));
