@@ -76,6 +76,13 @@ impl Preview {
                 preview.note(&format!("The field {name:?} has no reading."));
             }
         }
+        for name in rules.alert_fields() {
+            if preview.matches && preview.readings.iter().all(|reading| reading.field != name) {
+                preview.note(&format!(
+                    "An alert on {name:?} gets no reading from this payload."
+                ));
+            }
+        }
         preview
     }
 

@@ -145,6 +145,7 @@ def test_a_preview_shows_readings_and_refuses_wrong_rules(node):
         ({}, {"payload": "007", "port": "a"}, {}, "`text_numbers`"),
         ({}, {"payload": "01e5"}, {}, "`text_numbers`"),
         ({"alerts": [{"name": "dead", "silent_seconds": 9}]}, b"007", {"7 payload": 7}, ""),
+        ({"alerts": [{"name": "warm", "field": "celsius", "above": 8}]}, {"c": 9}, {"7 c": 9}, "gets no reading"),
         ({}, {"c": "4"}, {}, "`text_numbers`"),
         ({"text_numbers": False}, {"c": "4"}, {}, ""),
         ({"text_numbers": True, "topic_levels": "{room}"}, {"c": "+4", "d": "inf", "e": ""}, {"7 c": 4}, ""),
