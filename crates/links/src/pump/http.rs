@@ -92,7 +92,9 @@ async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Resul
         Some(PRECONDITION_FAILED) if is_transient_or_auto_delete(&error) => {
             return source.reopen_channel().await;
         }
-        Some(PRECONDITION_FAILED) => "give all of its arguments in src-queue-args",
+        Some(PRECONDITION_FAILED) => {
+            "give the arguments that it was declared with in src-queue-args"
+        }
         Some(ACCESS_REFUSED) => "grant configure permission on it",
         Some(_) | None => return Err(error),
     };
