@@ -46,9 +46,9 @@ pub(crate) struct Finding {
     /// Whether it is about this node's file of a virtual host, which another node may lead.
     #[serde(skip)]
     pub(crate) is_of_local_file: bool,
-    /// Whether `object` is a collection, for a kind that can also be about other objects.
+    /// What `object` is, if that needs permissions and follows from neither its type nor the kind.
     #[serde(skip)]
-    pub(crate) is_of_collection: bool,
+    pub(crate) guarded_object: Option<GuardedObject>,
 }
 
 /// Findings of equal severity are listed in this order.
@@ -150,6 +150,14 @@ pub(crate) enum ObjectType {
     Cluster,
 }
 
+/// An object that has the type `node` in a finding, and its own type in an alert.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GuardedObject {
+    Collection,
+    MqttTopic,
+}
+
 impl Finding {
     /// A warning about the node.
     pub(crate) fn new(kind: Kind, object: &str, text: String, fix: String) -> Self {
@@ -166,7 +174,7 @@ impl Finding {
             link: None,
             client_id: None,
             is_of_local_file: false,
-            is_of_collection: false,
+            guarded_object: None,
         }
     }
 

@@ -105,10 +105,12 @@ impl Access {
     /// Checks that the user may read the object that a key names.
     fn check_read_key(&self, key: &Key) -> Result<(), Denial> {
         let parts = key.parts();
-        // Only the `monitoring` tag lists the sessions of other users.
-        let is_session = parts.get(2).is_some_and(|part| part == "mqtt_session");
+        // Only the `monitoring` tag reveals the sessions and topics of other users.
+        let is_mqtt = parts
+            .get(2)
+            .is_some_and(|part| part == "mqtt_session" || part == "mqtt_topic");
         match parts.as_slice() {
-            [scope, vhost, object @ ..] if scope == "vhost" && !is_session => {
+            [scope, vhost, object @ ..] if scope == "vhost" && !is_mqtt => {
                 if !self.user.is_administrator() {
                     self.check(vhost, Subject::VirtualHost)?;
                 }

@@ -109,8 +109,10 @@ pub(crate) enum Status {
 
 impl Alert {
     pub(super) fn from_finding(finding: &Finding, since: u64) -> Self {
-        let object_type = if finding.is_of_collection || COLLECTION_KINDS.contains(&finding.kind) {
+        let object_type = if COLLECTION_KINDS.contains(&finding.kind) {
             "collection".to_owned()
+        } else if let Some(object) = finding.guarded_object {
+            json_name(object)
         } else {
             json_name(finding.object_type)
         };

@@ -21,7 +21,14 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'@');
 pub(super) const PARTS_MAX: usize = 6;
-const OBJECT_TYPES: [&str; 5] = ["queue", "exchange", "collection", "mqtt_session", "other"];
+const OBJECT_TYPES: [&str; 6] = [
+    "queue",
+    "exchange",
+    "collection",
+    "mqtt_session",
+    "mqtt_topic",
+    "other",
+];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Key(String);

@@ -111,7 +111,7 @@ impl LargestQueues {
             .map(|(bytes, name)| format!("{name} ({})", format_size(*bytes)))
             .collect();
         let scope = if node.cluster.is_some() {
-            " in the virtual hosts that this node leads"
+            " among this node's files and the virtual hosts that it leads"
         } else {
             ""
         };

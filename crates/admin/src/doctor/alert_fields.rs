@@ -29,7 +29,7 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
         let fix = "Check that the rule's topic matches that of the devices, and correct the alert's \
                    `field`; a nested field has a dotted name. If the devices send numbers as text, \
                    set the rule's `text_numbers`. `menzil documents preview` shows the readings of \
-                   a payload.";
+                   a payload. Alerts also do not see the readings that `series_limit` reports.";
         let finding = Finding::new(Kind::AlertFieldMissing, name, text, fix.to_owned());
         report.add(host.audience(), finding);
     }

@@ -6,7 +6,7 @@ use menzil_node::metadata::catalog::Limits;
 use menzil_node::resources::monitor::fullest_follower;
 
 use super::Host;
-use super::finding::{Finding, Kind, ObjectType};
+use super::finding::{Finding, GuardedObject, Kind, ObjectType};
 use super::queues::controls;
 use super::report::Report;
 use super::words::{format_count, format_size, quoted, vhost_option};
@@ -157,7 +157,8 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
     };
     Finding {
         object_type,
-        is_of_collection: blocked.backlog.kind == BacklogKind::Collection,
+        guarded_object: (blocked.backlog.kind == BacklogKind::Collection)
+            .then_some(GuardedObject::Collection),
         client_id: (blocked.cause.kind == BacklogKind::Session)
             .then(|| text_of(blocked.cause.name.as_bytes())),
         ..Finding::new(Kind::PublishersBlocked, &object, text, fix).serious_if(true)

@@ -11,7 +11,7 @@ use menzil_node::driver::Node;
 use menzil_node::monitoring::discards::{self, DiscardKey};
 
 use super::episode::EventBurst;
-use super::finding::{Finding, Kind, ObjectType};
+use super::finding::{Finding, GuardedObject, Kind, ObjectType};
 use super::remedies::{self, RESTART_WARNING};
 use super::report::{Audience, Report};
 use super::words::{format_count, quoted};
@@ -117,8 +117,14 @@ fn describe(node: &Node, key: &DiscardKey, burst: &EventBurst, now: u64) -> Find
         ),
         _ => advice(key.reason, setting.unwrap_or_default()),
     };
+    let guarded_object = match key.source {
+        Source::Collection(_) => Some(GuardedObject::Collection),
+        Source::Topic(_) => Some(GuardedObject::MqttTopic),
+        Source::Session(_) | Source::Queue(_) | Source::Exchange(_) | Source::Others => None,
+    };
     let finding = Finding {
         object_type,
+        guarded_object,
         ..Finding::new(finding_kind(key.reason), &text_of(name), text, fix)
     };
     finding.serious_if(is_serious(key.reason))

@@ -12,7 +12,7 @@ use menzil_ingest::rules::Rules;
 use menzil_ingest::{Ingest, WithheldSeries};
 
 use super::Host;
-use super::finding::{Finding, Kind};
+use super::finding::{Finding, GuardedObject, Kind};
 use super::report::Report;
 use super::words::{format_count, format_duration, format_number, quoted};
 
@@ -57,7 +57,10 @@ fn lost_documents_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let fix = "Recover the documents from the previous database, or publish their messages again. \
                Synchronous replication in PostgreSQL prevents such a gap. This finding ends after an hour, \
                or at a restart or a change of leader.";
-    Some(Finding::new(Kind::CollectionDamage, name, text, fix.to_owned()).serious_if(true))
+    Some(Finding {
+        guarded_object: Some(GuardedObject::Collection),
+        ..Finding::new(Kind::CollectionDamage, name, text, fix.to_owned()).serious_if(true)
+    })
 }
 
 fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
@@ -240,7 +243,7 @@ fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let rules: Vec<_> = flaws.rules.iter().map(|rule| quoted(rule.name())).collect();
     let text = format!(
         "Collection {} (ingest rule {}) has recently left {} out of its series, {}. Their \
-         documents are stored. It can have {} series, and {} for one topic or device. The devices \
+         documents are stored, but alerts do not see them. It can have {} series, and {} for one topic or device. The devices \
          of one topic can have 90 % of them together. A document \
          can have 1,000 fields, with names of 255 bytes and topics of 1,024.",
         quoted(name),

@@ -252,6 +252,8 @@ def test_a_dead_sink_costs_publishers_nothing_until_the_backlog_is_full(node, po
         assert 'menzil_ingest_refused_total{vhost="/",collection="strict"} 3\n' in metrics
         assert 'menzil_ingest_dropped_total{vhost="/",collection="lossy"} 3\n' in metrics
         until(lambda: "collection=lossy count=" in own.logged())
+        until(lambda: any(alert["key"] == "vhost:/:collection:lossy:messages_discarded"
+                          for alert in own.api().get("alerts")["alerts"]))
         if how == signal.SIGKILL:
             until(lambda: "publishes are refused" in own.logged())
             until(lambda: {("collection_backlog", "strict"), ("messages_discarded", "lossy")} <= {

@@ -8,6 +8,7 @@ import rawmqtt
 from conftest import dead_letters_to, declare, put
 from mqtt_fixtures import durable
 from mqtt_node import node as stopped_node  # noqa: F401
+from support.alert_receiver import listed
 from support.killed_node import node  # noqa: F401
 
 
@@ -72,6 +73,18 @@ def test_a_will_that_cannot_be_retained(node, until, setting):
     menzil = node(log_format="json", **{setting: 0})
     menzil.mqtt(will=("gone", "will", 1, True)).abort()
     await_warning(menzil, until, topic="gone", count=1, setting=setting)
+
+
+def test_only_a_monitor_sees_the_topic_of_dropped_messages(node, until):
+    menzil = node(mqtt_retained_max=0)
+    api = menzil.api()
+    api.put("users/ada", {"password": "secret", "tags": "management"})
+    api.put("permissions/%2F/ada", {"configure": "", "write": "", "read": ""})
+    menzil.mqtt(will=("patient/17", "will", 1, True)).abort()
+    until(lambda: "vhost:/:mqtt_topic:patient/17:messages_discarded" in listed(api), "the alert")
+    ada = menzil.api("ada", "secret")
+    assert [one["kind"] for one in ada.get("doctor")["findings"]] == ["messages_discarded"]
+    assert "patient" not in json.dumps([ada.get("doctor"), ada.get("alerts")])
 
 
 def test_a_session_taken_by_another_user_and_the_group_that_ends_with_it(node, until):

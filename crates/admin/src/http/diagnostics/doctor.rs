@@ -7,7 +7,7 @@ use menzil_node::auth::users::Tag;
 use crate::alerts::access::Access;
 #[cfg(test)]
 use crate::doctor::Diagnosis;
-use crate::finding::{Finding, KINDS_WITH_DEVICES, ObjectType, redacted_text};
+use crate::finding::{Finding, GuardedObject, KINDS_WITH_DEVICES, ObjectType, redacted_text};
 use crate::http::access::topics::may_use_routing_key;
 use crate::http::mqtt::mqtt_sessions::session_access;
 use crate::http::prelude::*;
@@ -42,7 +42,9 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
         for finding in &mut diagnosis.findings {
             redact(&access, finding);
             if !is_monitor && names_foreign_session(&admin.node, &caller, finding) {
-                redact_session(finding);
+                redact_object(finding, "an MQTT session that you may not list");
+            } else if !is_monitor && finding.guarded_object == Some(GuardedObject::MqttTopic) {
+                redact_object(finding, "messages that were dropped for an MQTT topic");
             }
         }
         ok(&diagnosis)
@@ -76,7 +78,7 @@ fn names_foreign_session(node: &Node, caller: &Caller, finding: &Finding) -> boo
 }
 
 /// The finding itself stays, because its problem can affect the caller, as blocked publishers do.
-fn redact_session(finding: &mut Finding) {
+fn redact_object(finding: &mut Finding, description: &str) {
     if !matches!(
         finding.object_type,
         ObjectType::Queue | ObjectType::Exchange
@@ -85,7 +87,7 @@ fn redact_session(finding: &mut Finding) {
         finding.object = finding.vhost.clone().unwrap_or_default();
     }
     finding.connection = None;
-    finding.text = "This problem concerns an MQTT session that you may not list.".into();
+    finding.text = format!("This problem concerns {description}.");
     finding.fix = "Ask a user with the `monitoring` tag to run `menzil doctor`.".into();
 }
 
