@@ -345,6 +345,29 @@ impl Node {
         self.is_journal_behind()
     }
 
+    /// Blocks a connection in the middle of a message if a disk alarm is raised, and the incomplete
+    /// messages may not fit. They would be refused, which a publisher without confirms does not learn.
+    #[doc(hidden)]
+    pub fn block_if_message_cannot_be_stored(&self, connection: &ConnectionHandle) {
+        if !self.alarms.is_low_on_disk() {
+            return;
+        }
+        let has_full_majority = connection.shard().is_some_and(|shard| {
+            let leadership = shard.commit_progress.leadership();
+            leadership.is_some_and(|leadership| !leadership.can_store_messages())
+        });
+        let bytes = self.assembling_bytes.load(Ordering::Relaxed) + FREE_SEGMENT_BYTES_MIN;
+        let can_allocate = || {
+            let needed_bytes = 2 * bytes + self.settings.segment_bytes.0;
+            self.journal
+                .free_bytes()
+                .is_none_or(|free| free >= needed_bytes)
+        };
+        if has_full_majority || !(self.journal.fits(bytes) || can_allocate()) {
+            self.alarms.on_publish(&connection.flow);
+        }
+    }
+
     /// The limit on encoded bytes that wait for a socket; above it the connection is not read. It
     /// allows for unread replies on top of the deliveries that credit permits.
     pub fn outbox_bytes_max(&self) -> u64 {

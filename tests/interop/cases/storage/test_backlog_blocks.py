@@ -126,6 +126,23 @@ def test_an_alarm_ends_by_itself_if_the_disk_has_no_space_for_another_segment(sm
         assert ready_count(node.amqp(), 1, "waiting") == 1
 
 
+def test_messages_that_have_begun_to_arrive_wait_for_a_full_disk(node, small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=256m", small_disk], check=True)
+    publishers = [node.amqp("q", confirms=True) for _ in range(8)]
+    frames = publishers[0].publish_frames(1, "", "q", bytes(MIB // 2), PERSISTENT)
+    for conn in publishers:
+        conn.send_bytes(frames[:-100])
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/other", "bs=1M"], capture_output=True, check=False)
+    until(lambda: node.watermarks()["alarms"], "the alarm")
+    for conn in publishers:
+        conn.send_bytes(frames[-100:])
+    events = [conn.read().name for conn in publishers]
+    assert set(events) <= {"connection.blocked", "basic.ack"}
+    (small_disk / "other").unlink()
+    for conn, name in zip(publishers, events, strict=True):
+        assert name == "basic.ack" or conn.expect(1, "basic.ack", "basic.nack").name == "basic.ack"
+
+
 def test_only_the_publisher_to_a_growing_queue_is_throttled(node):
     culprit, innocent = node.amqp("grows", confirms=True), node.amqp("drained", confirms=True)
     leave_headroom(node, 2048, 500)
