@@ -30,7 +30,6 @@ use self::round::Round;
 use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::resources::alarms::Alarm;
-use crate::resources::monitor::watermarks::is_in_last_segments;
 
 /// A request that wakes the checkpointer before its next periodic check.
 pub(crate) enum CheckpointRequest {
@@ -145,6 +144,14 @@ pub(crate) fn growth_threshold_bytes(node: &Node) -> Option<u64> {
         .into_iter()
         .flatten()
         .min()
+}
+
+/// Whether the journal can allocate at most one more segment without raising the alarm.
+pub(crate) fn is_in_last_segments(node: &Node) -> bool {
+    let usage = node.alarms.usage();
+    let headroom_bytes = usage.disk_free.saturating_sub(usage.disk_free_limit);
+    node.journal.is_short_of_space()
+        && (1..2 * node.settings.segment_bytes.0).contains(&headroom_bytes)
 }
 
 impl LastCheckpoint {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use menzil_base::log;
 use menzil_core::Stage;
 
-use super::watermarks::is_in_last_segments;
 use crate::driver::Node;
+use crate::driver::checkpointer::is_in_last_segments;
 
 /// The rate is halved each time that the journal has written this fraction of the headroom.
 const STEPS_PER_HEADROOM: u64 = 32;

@@ -159,14 +159,6 @@ pub fn measure_disk_now(node: &Node) -> (Stage, u64) {
     )
 }
 
-/// Whether the journal can allocate at most one more segment without raising the alarm.
-pub(crate) fn is_in_last_segments(node: &Node) -> bool {
-    let usage = node.alarms.usage();
-    let headroom_bytes = usage.disk_free.saturating_sub(usage.disk_free_limit);
-    node.journal.is_short_of_space()
-        && (1..2 * node.settings.segment_bytes.0).contains(&headroom_bytes)
-}
-
 fn disk_margins(node: &Node, limit: u64) -> Margins {
     Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes(node))
 }
