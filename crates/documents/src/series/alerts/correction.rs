@@ -174,10 +174,8 @@ impl Tables<'_> {
         let mut runs = Vec::new();
         for (mut run, successor) in unended.into_iter().zip(successors) {
             match successor.reading {
-                _ if successor.is_uncertain => {
-                    run.is_approximate = true;
-                    run.revision = alerts.next_revision();
-                }
+                // If documents are missing, two runs are joined in doubt, so that no excursion is missed.
+                _ if successor.is_uncertain && !successor.lacks_documents => {}
                 Some(next) if run.condition.is_out_of_range(next.value) => {
                     if let Some(following) = by_start.remove(&(run.definition, next.id)) {
                         by_start.remove(&start_key(&run));
@@ -187,7 +185,12 @@ impl Tables<'_> {
                         run = joined;
                     }
                 }
+                _ if successor.is_uncertain => {}
                 end => run.update(Span { end, ..run.span }, run.is_excursion, alerts),
+            }
+            if successor.is_uncertain {
+                run.is_approximate = true;
+                run.revision = alerts.next_revision();
             }
             by_start.insert(start_key(&run), run);
         }
@@ -283,6 +286,8 @@ struct Successor {
     reading: Option<Reading>,
     /// Whether an earlier reading may have been missed.
     is_uncertain: bool,
+    /// Whether that is because documents could not be read.
+    lacks_documents: bool,
     /// Whether a longer search would not change the result.
     is_final: bool,
 }
@@ -291,6 +296,7 @@ impl Successor {
     fn among(lookup: Lookup<'_>, run: &Run, distance_ms: i64) -> Self {
         let end = run.span.end.unwrap_or(run.span.last);
         let is_uncertain = lookup.is_incomplete || !lookup.has_found(run.span.last);
+        let lacks_documents = lookup.is_incomplete;
         let reading = lookup
             .neighbours
             .into_iter()
@@ -301,6 +307,7 @@ impl Successor {
         Self {
             reading,
             is_uncertain,
+            lacks_documents,
             is_final: is_near || is_uncertain,
         }
     }

@@ -336,8 +336,12 @@ impl Search<'_, '_> {
                 .collect();
             if let (Some(first), Some(last)) = (own.first(), own.last()) {
                 last_id = last_id.max(last.last_id);
-                let first_id = lookup.first_id().max(first.first_id.cast_signed());
-                first_ids.push(first_id.min(lookup.first_span_id.unwrap_or(i64::MAX)));
+                // The earliest document that has no rollup and is likely to be needed.
+                let arrival_id = lookup.earliest().saturating_mul(1000);
+                let first_id = arrival_id
+                    .max(first.first_id.cast_signed())
+                    .min(lookup.first_span_id.unwrap_or(i64::MAX));
+                first_ids.push((first_id <= last.last_id.cast_signed()).then_some(first_id));
                 affected.push(&mut **lookup);
             }
         }
@@ -346,7 +350,7 @@ impl Search<'_, '_> {
         }
         let first_kept_id = tables::first_id(self.tables)?;
         for (lookup, first_id) in affected.iter_mut().zip(first_ids) {
-            lookup.is_incomplete |= first_kept_id > first_id;
+            lookup.is_incomplete |= first_id.is_some_and(|id| id < first_kept_id);
         }
         self.read_by_arrival(&mut affected, 0..=last_id)
     }
