@@ -76,8 +76,13 @@ impl Preview {
                 preview.note(&format!("The field {name:?} has no reading."));
             }
         }
+        let is_whole =
+            preview.document_count <= DOCUMENTS_MAX && preview.readings.len() < READINGS_MAX;
         for name in rules.alert_fields() {
-            if preview.matches && preview.readings.iter().all(|reading| reading.field != name) {
+            if preview.matches
+                && is_whole
+                && preview.readings.iter().all(|reading| reading.field != name)
+            {
                 preview.note(&format!(
                     "An alert on {name:?} gets no reading from this payload."
                 ));
