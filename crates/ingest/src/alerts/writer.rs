@@ -293,9 +293,15 @@ impl AlertWriter {
         } else {
             Some(now)
         };
-        if let Some(unmatched) = target.series()?.unmatched_alerts(arrived_before)? {
+        let (unmatched, oldest_arrival) = target.series()?.unmatched_alerts()?;
+        if arrived_before.is_none_or(|time| oldest_arrival < time) {
             self.are_all_matched = unmatched.is_empty();
             with_status(target, |status| status.unmatched = unmatched);
+        } else {
+            // It is too early to report another alert, but one that has found its field is cleared.
+            with_status(target, |status| {
+                status.unmatched.retain(|old| unmatched.contains(old));
+            });
         }
         self.next_match = Some(began + IDLE_REVIEW_INTERVAL + began.elapsed() * PAUSE_FACTOR);
         Ok(())

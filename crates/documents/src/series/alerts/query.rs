@@ -188,21 +188,14 @@ impl Series<'_> {
         })
     }
 
-    /// Returns the definitions that select no series, provided that the collection has a document
-    /// that arrived before the time `arrived_before`, if one is given. Returns `None` otherwise.
-    pub fn unmatched_alerts(
-        self,
-        arrived_before: Option<i64>,
-    ) -> Result<Option<Vec<Definition>>, Error> {
-        let mut unmatched = None;
+    /// Returns the definitions that select no series, and the time at which the oldest document
+    /// arrived.
+    pub fn unmatched_alerts(self) -> Result<(Vec<Definition>, i64), Error> {
+        let mut definitions = Vec::new();
+        let mut oldest_arrival = i64::MAX;
         self.change_alerts(|tables, alerts, _| {
-            if let Some(time) = arrived_before
-                && tables::first_id(tables)? / 1000 >= time
-            {
-                return Ok(());
-            }
-            let definitions: &mut Vec<_> =
-                unmatched.insert(alerts.definitions().cloned().collect());
+            oldest_arrival = tables::first_id(tables)? / 1000;
+            definitions = alerts.definitions().cloned().collect();
             let select = format!("SELECT topic, field FROM {}", tables.series);
             tables.db.select(&select, None, &mut |row| {
                 let topic = row.text(0)?;
@@ -220,6 +213,6 @@ impl Series<'_> {
             );
             Ok(())
         })?;
-        Ok(unmatched)
+        Ok((definitions, oldest_arrival))
     }
 }
