@@ -43,7 +43,13 @@ pub trait Sink {
         false
     }
 
-    /// The same for a `tx.commit`. It is always called, because a commit can take much space at once.
+    /// Whether the rest of a message that began before an alarm must wait for disk space.
+    #[doc(hidden)]
+    fn must_wait_for_space(&mut self) -> bool {
+        false
+    }
+
+    /// Whether a `tx.commit` must wait. It is always called, because a commit can take much space at once.
     #[doc(hidden)]
     fn must_commit_wait(&mut self, _channel: ChannelKey) -> bool {
         false

@@ -311,9 +311,10 @@ impl Inbound {
         match frame::split(input, self.frame_bytes_max) {
             Split::Incomplete(_) => 0,
             Split::Whole(frame, _)
-                if (self.checks_routes
-                    && (self.must_wait_at_header(frame, out)
-                        || self.must_wait_in_body(frame, out)))
+                if (self.has_alarm && self.must_wait_for_space(frame, out))
+                    || (self.checks_routes
+                        && (self.must_wait_at_header(frame, out)
+                            || self.must_wait_in_body(frame, out)))
                     || self.must_wait_at_commit(frame, out) =>
             {
                 self.is_blocked = true;

@@ -345,27 +345,30 @@ impl Node {
         self.is_journal_behind()
     }
 
-    /// Blocks a connection in the middle of a message if a disk alarm is raised, and the incomplete
-    /// messages may not fit. They would be refused, which a publisher without confirms does not learn.
+    /// Whether a message that was under way when a disk alarm began must wait, because it and the
+    /// incomplete messages may not fit. It would be refused, which a publisher without confirms does
+    /// not learn.
     #[doc(hidden)]
-    pub fn block_if_message_cannot_be_stored(&self, connection: &ConnectionHandle) {
-        if !self.alarms.is_low_on_disk() {
-            return;
-        }
+    #[inline]
+    pub fn must_wait_for_space(&self, connection: &ConnectionHandle, message_bytes: u64) -> bool {
+        self.alarms.is_low_on_disk() && self.lacks_space_for(connection, message_bytes)
+    }
+
+    #[cold]
+    fn lacks_space_for(&self, connection: &ConnectionHandle, message_bytes: u64) -> bool {
         let has_full_majority = connection.shard().is_some_and(|shard| {
             let leadership = shard.commit_progress.leadership();
             leadership.is_some_and(|leadership| !leadership.can_store_messages())
         });
-        let bytes = self.assembling_bytes.load(Ordering::Relaxed) + FREE_SEGMENT_BYTES_MIN;
+        let incomplete_bytes = self.assembling_bytes.load(Ordering::Relaxed);
+        let bytes = incomplete_bytes.max(message_bytes) + FREE_SEGMENT_BYTES_MIN;
         let can_allocate = || {
             let needed_bytes = 2 * bytes + self.settings.segment_bytes.0;
             self.journal
                 .free_bytes()
                 .is_none_or(|free| free >= needed_bytes)
         };
-        if has_full_majority || !(self.journal.fits(bytes) || can_allocate()) {
-            self.alarms.on_publish(&connection.flow);
-        }
+        has_full_majority || !(self.journal.fits(bytes) || can_allocate())
     }
 
     /// The limit on encoded bytes that wait for a socket; above it the connection is not read. It

@@ -283,6 +283,20 @@ impl Inbound {
         false
     }
 
+    /// Whether the frame continues a message that began before an alarm, and that may not fit on
+    /// the disk.
+    #[cold]
+    pub(super) fn must_wait_for_space(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {
+        if matches!(frame.kind, HEADER | BODY)
+            && let Some(channel) = ChannelId::new(frame.channel)
+            && let Some(ChannelState::Open(open)) = self.channels.get(channel)
+            && !open.is_idle()
+        {
+            return out.must_wait_for_space();
+        }
+        false
+    }
+
     /// Whether the frame commits a transaction whose backlog was blocked after its publishes.
     #[inline]
     pub(super) fn must_wait_at_commit(&self, frame: Frame<'_>, out: &mut dyn Sink) -> bool {

@@ -318,6 +318,10 @@ impl Sink for Executor<'_> {
         true
     }
 
+    fn must_wait_for_space(&mut self) -> bool {
+        self.batch.must_wait_for_space(0)
+    }
+
     fn must_commit_wait(&mut self, channel: ChannelKey) -> bool {
         if self.is_deferring {
             return false;

@@ -277,7 +277,9 @@ impl<'a> Executor<'a> {
                 }
             }
         }
-        if self.batch.hold_if_blocked(publish) {
+        if self.batch.must_wait_for_space(publish.total_bytes())
+            || self.batch.hold_if_blocked(publish)
+        {
             self.defer_transfer(transfer);
             return Err(StopReason::Wait(WaitReason::FlowControl));
         }

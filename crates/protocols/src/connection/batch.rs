@@ -236,6 +236,19 @@ impl<'a> LazyBatch<'a> {
         is_blocked
     }
 
+    /// Blocks the connection if the disk may lack space for a message that is under way. The
+    /// connection's incomplete input is always counted.
+    #[inline]
+    pub(crate) fn must_wait_for_space(&self, message_bytes: u64) -> bool {
+        let must_wait = self
+            .node
+            .must_wait_for_space(self.connection, message_bytes);
+        if must_wait {
+            self.node.alarms.on_publish(&self.connection.flow);
+        }
+        must_wait
+    }
+
     /// Tells the shard that the user was refused outside it, for example by a channel limit. This
     /// restarts the expiry period of the user's queues, so that they do not expire while the user
     /// cannot reach them.

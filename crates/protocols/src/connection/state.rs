@@ -30,9 +30,6 @@ use super::pipe::{close_write, has_kernel_backlog};
 use super::route::{EntryTunnel, RecordedHandshake};
 use super::{ConnectionEnd, Logger};
 
-/// Less incomplete input may be no message, and its connection may be the consumer that frees the disk.
-const LARGE_MESSAGE_BYTES_MIN: u64 = 16 << 10;
-
 /// What every connection has. `R` is the protocol's reason for closing.
 pub(crate) struct ConnectionState<R> {
     pub(crate) node: Arc<Node>,
@@ -253,9 +250,6 @@ impl<R> ConnectionState<R> {
         // Reading is paused while a request of the connection waits for the journal.
         if self.is_outbox_full() || connection.is_read_paused.load(Ordering::Acquire) {
             return false;
-        }
-        if connection.assembling_bytes.load(Ordering::Relaxed) >= LARGE_MESSAGE_BYTES_MIN {
-            self.node.block_if_message_cannot_be_stored(connection);
         }
         if !connection.flow.is_publisher.load(Ordering::Relaxed) {
             return true;

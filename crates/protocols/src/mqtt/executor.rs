@@ -215,6 +215,9 @@ impl Sink for Executor<'_> {
     }
 
     fn must_rest_wait(&mut self, publish: &TopicPublish<'_>) -> bool {
+        if self.batch.must_wait_for_space(0) {
+            return true;
+        }
         if !self.batch.has_blocks {
             return false;
         }

@@ -9,14 +9,18 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import rawamqp1
 import rawmqtt
 from clustering.test_cluster_disks import SmallDisks
 from conftest import ready_count, settled_publish
 from mqtt_node import Node
+from support import stomp_clients
 from support.alert_receiver import listed
+from support.amqp1 import session_on
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
@@ -126,21 +130,65 @@ def test_an_alarm_ends_by_itself_if_the_disk_has_no_space_for_another_segment(sm
         assert ready_count(node.amqp(), 1, "waiting") == 1
 
 
-def test_messages_that_have_begun_to_arrive_wait_for_a_full_disk(node, small_disk):  # noqa: F811
-    subprocess.run(["mount", "-o", "remount,size=256m", small_disk], check=True)
-    publishers = [node.amqp("q", confirms=True) for _ in range(8)]
-    frames = publishers[0].publish_frames(1, "", "q", bytes(MIB // 2), PERSISTENT)
-    for conn in publishers:
-        conn.send_bytes(frames[:-100])
-    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/other", "bs=1M"], capture_output=True, check=False)
+def incomplete_bytes(node):
+    return node.api().get("stats")["connections"]["assembling_bytes"]
+
+
+def fill_disk(node, disk):
+    subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other", "bs=1M"], capture_output=True, check=False)
     until(lambda: node.watermarks()["alarms"], "the alarm")
-    for conn in publishers:
-        conn.send_bytes(frames[-100:])
-    events = [conn.read().name for conn in publishers]
-    assert set(events) <= {"connection.blocked", "basic.ack"}
-    (small_disk / "other").unlink()
-    for conn, name in zip(publishers, events, strict=True):
-        assert name == "basic.ack" or conn.expect(1, "basic.ack", "basic.nack").name == "basic.ack"
+
+
+@pytest.mark.parametrize("arrived_bytes", [200, MIB // 2])
+def test_messages_that_have_begun_to_arrive_wait_for_a_full_disk(node, small_disk, arrived_bytes):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=256m", small_disk], check=True)
+    body = bytes(MIB // 2)
+    reader = node.amqp("q")
+    reader.call(1, "queue.bind", queue="q", exchange="amq.topic", routing_key="t")
+    senders = []
+    for number in range(8):
+        conn, device, link = node.amqp(), node.mqtt(f"device{number}"), session_on(node).sender("/queues/q")
+        senders += [
+            (conn.sock, conn.publish_frames(1, "", "q", body, PERSISTENT)),
+            (device.sock, rawmqtt.packet(0x32, rawmqtt.text("t") + b"\0\1" + body)),
+            (link.session.conn.sock, link.frames(rawamqp1.message(body, {"durable": True}))),
+        ]
+    for sock, sent in senders:
+        sock.sendall(sent[:arrived_bytes])
+    until(lambda: incomplete_bytes(node) >= len(senders) * arrived_bytes // 2, "the first parts")
+    fill_disk(node, small_disk)
+
+    def are_blocked_or_stored():
+        states = [one["state"] for one in node.api().get("connections")]
+        return states.count("blocked") + ready_count(reader, 1, "q") >= len(senders)
+
+    with ThreadPoolExecutor(len(senders)) as pool:
+        sends = [pool.submit(sock.sendall, sent[arrived_bytes:]) for sock, sent in senders]
+        try:
+            until(are_blocked_or_stored, "the blocks")
+        finally:
+            (small_disk / "other").unlink()
+        for send in sends:
+            send.result()
+    until(lambda: ready_count(reader, 1, "q") == len(senders), "every message")
+
+
+def test_a_stomp_consumer_acknowledges_in_a_large_transaction_on_a_full_disk(small_disk):  # noqa: F811
+    settings = ["disk_free_limit=1MB", "stomp=127.0.0.1:0"]
+    with contextlib.closing(Watched(small_disk / "data", settings)) as node:
+        node.start()
+        conn = node.amqp("q")
+        for _ in range(1000):
+            conn.publish(1, "", "q", b"x", PERSISTENT)
+        with stomp_clients.raw(node).connect() as consumer:
+            consumer.send("SUBSCRIBE", destination="/amq/queue/q", id="s", ack="client-individual")
+            deliveries = consumer.messages(1000)
+            fill_disk(node, small_disk)
+            consumer.send("BEGIN", transaction="t")
+            for delivery in deliveries:
+                consumer.call("ACK", id=delivery["ack"], transaction="t")
+            consumer.call("COMMIT", transaction="t")
+        until(lambda: node.api().get("queues/%2F/q")["messages"] == 0, "the acknowledgements")
 
 
 def test_only_the_publisher_to_a_growing_queue_is_throttled(node):
