@@ -385,6 +385,16 @@ impl<D: Disk> Journal<D> {
         Space::Ample
     }
 
+    /// Makes the preparer thread check a full disk again if space has been freed. It does that by
+    /// itself only while it lacks segments, and not after a request for more than its usual number.
+    #[doc(hidden)]
+    pub fn check_for_freed_space(&self) {
+        let has_space = |free| free >= self.options.segment_bytes;
+        if self.space() == Space::Full && self.free_bytes().is_some_and(has_space) {
+            self.schedule_reserve_file_check();
+        }
+    }
+
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one
     /// was used or must grow.
     pub(crate) fn schedule_reserve_file_check(&self) {

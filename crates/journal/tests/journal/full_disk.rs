@@ -328,6 +328,24 @@ fn a_journal_that_waits_for_space_can_be_closed() {
     });
 }
 
+#[test]
+fn a_disk_that_was_full_for_a_large_request_recovers_without_further_records() {
+    let (disk, journal) = full_disk(small_options());
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| journal.run(|_| {}));
+        append(&journal, 1, b"first");
+        eventually("the threads to run", || journal.committed(SHARD) == 1);
+        assert!(!journal.make_room(10 * SEGMENT));
+        disk.set_capacity(Some(disk.used() + 2 * SEGMENT));
+        eventually("the disk to have space", || {
+            journal.check_for_freed_space();
+            journal.space() == Space::Ample
+        });
+        journal.close();
+        assert!(writer.join().unwrap().is_ok());
+    });
+}
+
 /// Options with space for an emergency segment.
 fn with_log_reserve() -> Options {
     Options {

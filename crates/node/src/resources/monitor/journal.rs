@@ -22,6 +22,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             () = node.stopped() => return,
         }
         node.resume_publishers();
+        node.journal.check_for_freed_space();
         let is_full = node.journal.space() == Space::Full;
         let is_stalled = stall_detector.is_stalled(&node) && !is_full;
         let fields: &[log::Field<'_>] = &[("data_dir", &node.settings.data_dir.display())];
