@@ -49,7 +49,7 @@ pub struct Leadership {
     pub(crate) has_ended: AtomicBool,
     pub(crate) has_disk_space: AtomicBool,
     pub(crate) can_store_messages: AtomicBool,
-    /// What has been appended since `can_store_messages` was last true.
+    /// What has been appended since `has_disk_space` was last true.
     pub(crate) bytes_without_space: AtomicU64,
     /// The position in the log for a requested checkpoint, once it is committed.
     pub(crate) checkpoint_position: Mutex<Option<CheckpointPosition>>,
@@ -183,7 +183,7 @@ impl Leadership {
         self.can_store_messages.load(Ordering::Relaxed)
     }
 
-    /// Returns what earlier batches have appended since [`Self::can_store_messages`] was last true.
+    /// Returns what earlier batches have appended since [`Self::has_disk_space`] was last true.
     #[doc(hidden)]
     pub fn bytes_without_space(&self) -> u64 {
         self.bytes_without_space.load(Ordering::Relaxed)

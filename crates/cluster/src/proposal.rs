@@ -304,7 +304,7 @@ impl Drop for Proposal<'_> {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }
 
-        if !leadership.can_store_messages() {
+        if !leadership.has_disk_space() {
             leadership
                 .bytes_without_space
                 .fetch_add(self.bytes, Ordering::Relaxed);

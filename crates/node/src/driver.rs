@@ -356,9 +356,10 @@ impl Node {
 
     #[cold]
     fn lacks_space_for(&self, connection: &ConnectionHandle, message_bytes: u64) -> bool {
+        // An entry that the followers cannot store would also hold back the acknowledgements behind it.
         let has_full_majority = connection.shard().is_some_and(|shard| {
             let leadership = shard.commit_progress.leadership();
-            leadership.is_some_and(|leadership| !leadership.can_store_messages())
+            leadership.is_some_and(|leadership| !leadership.has_disk_space())
         });
         let incomplete_bytes = self.assembling_bytes.load(Ordering::Relaxed);
         let bytes = incomplete_bytes.max(message_bytes) + FREE_SEGMENT_BYTES_MIN;

@@ -358,7 +358,7 @@ impl<D: Disk> Replica<D> {
             leadership
                 .can_store_messages
                 .store(can_store_messages, Ordering::Relaxed);
-            if can_store_messages {
+            if has_disk_space {
                 leadership.bytes_without_space.store(0, Ordering::Relaxed);
             }
         }

@@ -107,6 +107,13 @@ def alarm(cluster, node, resource):
     node.ctl(verb, normal)
 
 
+def confirming_publisher(node):
+    conn = rawamqp.Conn.open(":".join(map(str, node.address("amqp"))), capabilities={"connection.blocked": True})
+    conn.channel(1)
+    conn.call(1, "confirm.select")
+    return conn
+
+
 def readiness(node):
     try:
         return node.api().get("health/checks/ready-to-serve-clients")["status"]
@@ -134,10 +141,7 @@ def test_no_publish_is_refused_when_the_disk_alarm_of_a_majority_begins_or_ends(
         publish(cluster, "q", [])
         follower, absent = cluster.followers()
         absent.stop()
-        conn = rawamqp.Conn.open(":".join(map(str, cluster.leader().address("amqp"))),
-                                 capabilities={"connection.blocked": True})
-        conn.channel(1)
-        conn.call(1, "confirm.select")
+        conn = confirming_publisher(cluster.leader())
         for _ in range(5):
             follower.ctl(verb, raised)
             while True:
@@ -149,26 +153,25 @@ def test_no_publish_is_refused_when_the_disk_alarm_of_a_majority_begins_or_ends(
             assert {conn.read().name, conn.read().name} == {"connection.unblocked", "basic.ack"}
 
 
-def test_a_message_that_has_begun_to_arrive_is_stored_during_the_disk_alarm_of_a_majority():
-    verb, raised, normal = ALARMS["disk"]
-    with Cluster(3, ["segment_bytes=1 MiB"]) as cluster:
-        publish(cluster, "q", [])
-        leader = cluster.leader()
-        conn = rawamqp.Conn.open(":".join(map(str, leader.address("amqp"))), capabilities={"connection.blocked": True})
-        conn.channel(1)
-        conn.call(1, "confirm.select")
-        frames = conn.publish_frames(1, "", "q", bytes(MIB // 2), {"delivery_mode": 2})
+def test_a_message_that_has_begun_to_arrive_waits_for_full_followers_and_stops_no_consumer(tmp_path):
+    with SmallDisks(tmp_path, [64] * 3) as cluster:
+        publish(cluster, "q", [b"first", b"second"])
+        leader, followers = cluster.leader(), cluster.followers()
+        conn = confirming_publisher(leader)
+        frames = conn.publish_frames(1, "", "q", bytes(6 * MIB), {"delivery_mode": 2})
         conn.send_bytes(frames[:-100])
-        for follower in cluster.followers():
-            follower.ctl(verb, raised)
+        until(lambda: leader.api().get("stats")["connections"]["assembling_bytes"] > 5 * MIB, "the first part")
+        fillers = [node.data.parent / "other" for node in followers]
+        for filler in fillers:
+            subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=1M"], capture_output=True, check=False)
         until(lambda: "too few cluster nodes have disk space" in leader.log, "the block")
         conn.send_bytes(frames[-100:])
-        # The message waits instead if the leader had not read its start.
-        if (event := conn.read()).name == "connection.blocked":
-            for follower in cluster.followers():
-                follower.ctl(verb, normal)
-            event = conn.expect(1, "basic.ack", "basic.nack")
-        assert event.name == "basic.ack"
+        assert conn.read().name == "connection.blocked"
+        with channel(leader) as opened:
+            assert [opened.basic_get("q", auto_ack=True)[2] for _ in range(2)] == [b"first", b"second"]
+        for filler in fillers:
+            filler.unlink()
+        assert conn.expect(1, "basic.ack", "basic.nack").name == "basic.ack"
 
 
 def test_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():

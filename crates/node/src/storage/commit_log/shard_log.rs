@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use menzil_cluster::Proposal;
+use menzil_cluster::{Leadership, Proposal};
 use menzil_core::Log;
 use menzil_journal::{Journal, OsDisk, ShardBatch, Space};
 use menzil_model::fact::PublishedRef;
@@ -82,6 +82,14 @@ impl<'a> ShardLog<'a> {
             Space::Ample => self.journal.make_room(bytes),
             Space::Full => self.journal.has_room(bytes),
         }
+    }
+
+    /// Whether `bytes` more may go into the segment that followers reserve for a full disk.
+    fn is_within_message_share(&self, leadership: &Leadership, bytes: u64) -> bool {
+        let total_bytes = leadership.bytes_without_space() + self.appended_bytes() + bytes;
+        !self
+            .journal
+            .is_longer_than_segment(total_bytes * MESSAGE_SHARE_DIVISOR)
     }
 
     /// A new object also makes every checkpoint larger. This uses the space that is reserved for
@@ -224,18 +232,16 @@ impl Log for ShardLog<'_> {
 
     fn has_room_for_message(&self, bytes: u64) -> bool {
         let is_admitted = self.progress.leadership().is_none_or(|leadership| {
-            leadership.can_store_messages() || {
-                let total_bytes = leadership.bytes_without_space() + self.appended_bytes() + bytes;
-                !self
-                    .journal
-                    .is_longer_than_segment(total_bytes * MESSAGE_SHARE_DIVISOR)
-            }
+            leadership.can_store_messages() || self.is_within_message_share(leadership, bytes)
         });
         is_admitted && self.has_local_room(bytes)
     }
 
     fn has_room_for_record(&self, bytes: u64) -> bool {
-        if !self.has_room_for_message(bytes) {
+        let is_admitted = self.progress.leadership().is_none_or(|leadership| {
+            leadership.has_disk_space() || self.is_within_message_share(leadership, bytes)
+        });
+        if !is_admitted || !self.has_local_room(bytes) {
             return false;
         }
         if self.journal.is_longer_than_segment(bytes) {
