@@ -375,13 +375,14 @@ def test_a_deletion_joins_two_runs_after_the_rollups_of_one_were_deleted(node):
     assert until(lambda: excursions(own.api())) == [["cold/a", at(15), at(45), 12]]
 
 
-def test_a_deletion_joins_two_runs_in_doubt_if_earlier_documents_have_expired(node):
+@pytest.mark.parametrize("first", [0, 11])
+def test_a_deletion_joins_two_runs_in_doubt_if_earlier_documents_have_expired(node, first):
     own = start(node, max_documents=4, alerts=[WARM | {"for_seconds": 240}])
-    send(own, [reading("a", at(minute), value) for minute, value in enumerate([4, 12, 12, -127, 12, 12, 4])])
+    send(own, [reading("a", at(minute), value) for minute, value in enumerate([4, 12, 12, -127, 12, 12, 4], first)])
     until(lambda: own.api().get("collections/%2F")[0]["count"] == 4)
     correct(own.api(), DELETE, {"filter": {"celsius": -127}})
     [found] = until(lambda: own.api().get(f"{AT}/excursions")["excursions"])
-    assert (found["start"], found["end"], found["approximate"]) == (at(1), at(6), True)
+    assert (found["start"], found["end"], found["approximate"]) == (at(first + 1), at(first + 6), True)
 
 
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):

@@ -17,7 +17,7 @@ use crate::Error;
 use crate::document::{Row, leaves};
 use crate::series::state::State;
 use crate::series::summary::Reading;
-use crate::series::tables::Tables;
+use crate::series::tables::{self, Tables};
 use crate::series::{Series, readings};
 
 /// The runs that share one transaction, and so its limit on searched rows.
@@ -201,6 +201,7 @@ impl Tables<'_> {
     /// Returns the reading that follows each run.
     fn find_successors(&mut self, state: &State, runs: &[Run]) -> Result<Vec<Successor>, Error> {
         let mut successors = vec![Successor::default(); runs.len()];
+        let first_kept_id = tables::first_id(self)?;
         for distance_ms in [NEAR_MS, i64::MAX] {
             let mut lookups = self.lookups(runs)?;
             for ((run, lookup), found) in runs.iter().zip(&mut lookups).zip(&successors) {
@@ -214,6 +215,7 @@ impl Tables<'_> {
             for ((run, lookup), found) in runs.iter().zip(lookups).zip(&mut successors) {
                 if !found.is_final {
                     *found = Successor::among(lookup, run, distance_ms);
+                    found.lacks_documents |= run.span.last.id < first_kept_id;
                 }
             }
         }
@@ -297,10 +299,12 @@ impl Successor {
         let end = run.span.end.unwrap_or(run.span.last);
         let is_uncertain = lookup.is_incomplete || !lookup.has_found(run.span.last);
         let lacks_documents = lookup.is_incomplete;
+        // A rollup of which some documents have expired still ends with a deleted reading.
+        let is_deleted = |own: &Reading| own.id >= end.id && lookup.missing_ids.contains(&own.id);
         let reading = lookup
             .neighbours
             .into_iter()
-            .filter(|own| own.supersedes(run.span.last))
+            .filter(|own| own.supersedes(run.span.last) && !is_deleted(own))
             .min_by_key(|own| own.order());
         // The neighbours always include the series' latest reading, however far it is.
         let is_near = reading.is_none_or(|next| next.time.saturating_sub(end.time) <= distance_ms);

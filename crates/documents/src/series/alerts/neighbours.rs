@@ -50,6 +50,8 @@ pub(super) struct Lookup<'a> {
     rollups: Vec<Summary>,
     resolution: Resolution,
     pub(super) neighbours: Vec<Reading>,
+    /// The ids of the neighbours that end a rollup, but whose documents were not found.
+    pub(super) missing_ids: Vec<i64>,
     /// Whether some of the needed readings could not be read.
     pub(super) is_incomplete: bool,
 }
@@ -162,6 +164,7 @@ impl<'a> Lookup<'a> {
             rollups: Vec::new(),
             resolution: Resolution::Day,
             neighbours: Vec::new(),
+            missing_ids: Vec::new(),
             is_incomplete: false,
         }
     }
@@ -257,6 +260,9 @@ impl<'a> Lookup<'a> {
             let to = readings.partition_point(|reading| reading.time <= rollup.time());
             let own = readings.get(from..to).unwrap_or_default();
             self.is_incomplete |= (own.len() as u64) < rollup.count.cast_unsigned();
+            if own.iter().all(|reading| reading.id != rollup.last.id) {
+                self.missing_ids.push(rollup.last.id);
+            }
             self.neighbours.extend(own);
         }
     }
