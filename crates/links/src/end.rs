@@ -371,7 +371,7 @@ impl BrokerConnection {
                 Some(reason) => Err(reason),
                 None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
             },
-            Self::Amqp10(end) => Ok(end.publish_capacity()),
+            Self::Amqp10(end) => end.publish_capacity(),
             Self::Http(_) => Ok(usize::MAX),
         }
     }

@@ -9,7 +9,7 @@ mod frames;
 mod management;
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_amqp1_codec::{
     Address, Envelope, Items, SECTIONS_BYTES_MAX, Sections, Value, Wrapping, code, read_composite,
@@ -29,6 +29,9 @@ use crate::uri::Uri;
 /// The size of the session's windows. It is so large that only link credit limits deliveries.
 const WINDOW: u32 = i32::MAX as u32;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// AMQP 1.0 has no notice of a block, so a broker that admits no transfer for this long counts as
+/// blocking.
+const BLOCKED_AFTER: Duration = Duration::from_secs(2);
 /// The bytes reserved in a transfer frame for everything but the message.
 const TRANSFER_OVERHEAD_BYTES: usize = 64;
 /// The bytes reserved in a flow frame for everything but the message identifiers.
@@ -60,6 +63,8 @@ pub(crate) struct Amqp10Connection {
     outgoing_window_end: u32,
     /// The encoded transfer frames that wait for room in the peer's session window.
     backlog: VecDeque<Vec<u8>>,
+    /// When a transfer frame last left the backlog, or the connection was opened.
+    last_transfer_at: Instant,
     /// The number of deliveries that were received or published.
     delivery_count: u64,
     is_consuming: bool,
@@ -144,6 +149,7 @@ impl Amqp10Connection {
             next_outgoing: 0,
             outgoing_window_end,
             backlog: VecDeque::new(),
+            last_transfer_at: Instant::now(),
             delivery_count: 0,
             is_consuming: false,
             role: Role::Sender { credit_end: 0 },
@@ -309,15 +315,22 @@ impl Amqp10Connection {
         Performative::new(code::FLOW, &fields.map(Value::U32))
     }
 
-    /// Returns how many messages may be published now. Their identifiers must fit into one frame.
-    pub(super) fn publish_capacity(&self) -> usize {
-        match self.role {
-            Role::Sender { credit_end } if self.backlog.is_empty() && !self.transport.is_full() => {
-                let ids_max = (self.frame_bytes_max - FLOW_OVERHEAD_BYTES) / size_of::<u64>();
-                ids_max.min(serial_distance(credit_end, to_serial(self.delivery_count)) as usize)
-            }
-            Role::Sender { .. } | Role::Receiver(_) => 0,
+    /// Returns how many messages may be published now, or that the broker blocks them. Their
+    /// identifiers must fit into one frame.
+    pub(super) fn publish_capacity(&self) -> Result<usize, &'static str> {
+        let Role::Sender { credit_end } = self.role else {
+            return Ok(0);
+        };
+        let credit = serial_distance(credit_end, to_serial(self.delivery_count)) as usize;
+        let is_withheld = credit == 0 || !self.backlog.is_empty();
+        if is_withheld && self.last_transfer_at.elapsed() >= BLOCKED_AFTER {
+            return Err("the destination's broker grants no credit");
         }
+        if is_withheld || self.transport.is_full() {
+            return Ok(0);
+        }
+        let ids_max = (self.frame_bytes_max - FLOW_OVERHEAD_BYTES) / size_of::<u64>();
+        Ok(ids_max.min(credit))
     }
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {
@@ -379,11 +392,15 @@ impl Amqp10Connection {
 
     /// Sends the transfers of the backlog for which the peer's window has room.
     fn send_backlog(&mut self) {
+        let first_id = self.next_outgoing;
         while serial_distance(self.outgoing_window_end, self.next_outgoing) > 0
             && let Some(frame) = self.backlog.pop_front()
         {
             self.transport.output().extend(frame);
             self.next_outgoing = self.next_outgoing.wrapping_add(1);
+        }
+        if self.next_outgoing != first_id {
+            self.last_transfer_at = Instant::now();
         }
     }
 

@@ -145,6 +145,19 @@ def test_a_blocked_destination_holds_a_bounded_amount(here, there):
     until(lambda: there.length("b") == 60)
 
 
+@pytest.mark.parametrize("count", [5, 3000])
+def test_an_amqp1_shovel_reports_the_block_of_its_destination(here, there, count):
+    here.declare("a")
+    there.declare("b")
+    here.shovel(src_queue="a", **ends("amqp10", "dest", there.uri, "b"))
+    here.reaches(state="running")
+    there.api.put("watermarks", {"memory_high_watermark": 0})
+    here.publish("a", [b"x" * (3_000_000 // count)] * count)
+    here.reaches(blocked_status="blocked")
+    there.api.put("watermarks", {"memory_high_watermark": 0.6})
+    here.reaches(blocked_status="running", forwarded=count)
+
+
 def test_deliveries_of_another_broker_are_read_up_to_an_eighth_of_the_watermark(here, there):
     there.declare("a")
     there.publish("a", [b"x" * (1 << 20)] * 80)
