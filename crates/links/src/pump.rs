@@ -440,10 +440,11 @@ impl Forwarder {
         let end = match &mut self.destination {
             Destination::Connected(end) if self.window.can_send() => end,
             // Another node or broker reports a block only after the messages were sent.
-            Destination::Connected(end)
-                if self.window.refusal.is_none() && self.window.in_flight() > 0 =>
-            {
-                let reason = end.publish_capacity().err().map(str::to_owned);
+            Destination::Connected(end) if self.window.refusal.is_none() => {
+                let reason = match end.publish_capacity() {
+                    Err(reason) if self.window.in_flight() > 0 => Some(reason.to_owned()),
+                    Ok(_) | Err(_) => None,
+                };
                 self.cx.link.status.lock().blocked_reason = reason;
                 return Ok(self.retry_at);
             }
@@ -472,6 +473,13 @@ impl Forwarder {
             Err(_) => return Ok(Some(now + DEMAND_POLL_INTERVAL)),
         };
         if let Some(at) = self.throttle.throttled_until() {
+            return Ok(Some(at));
+        }
+        if let Some(at) = *self.cx.not_before.lock()
+            && at > now
+        {
+            let reason = "the HTTP server has asked for a pause with Retry-After";
+            self.cx.link.status.lock().blocked_reason = Some(reason.to_owned());
             return Ok(Some(at));
         }
 

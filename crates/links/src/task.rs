@@ -13,6 +13,7 @@ use menzil_model::{Name, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::catalog::link::{SHOVEL, STATIC_SHOVEL};
 use menzil_node::metadata::changes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -57,6 +58,8 @@ pub(crate) struct Context {
     pub(crate) bindings: watch::Receiver<Bindings>,
     /// When `src-delete-after-duration` ends.
     pub(crate) ends_at: Option<Instant>,
+    /// The latest time that an HTTP destination's `Retry-After` has named. It outlasts a lost source.
+    pub(crate) not_before: Mutex<Option<Instant>>,
     /// The number of connection attempts for the source and for the destination. Each attempt uses
     /// the side's next URI.
     attempts: [AtomicUsize; 2],
@@ -224,6 +227,7 @@ pub(crate) async fn run(
             .lifetime
             .duration
             .map(|duration| Instant::now() + duration),
+        not_before: Mutex::default(),
         attempts: Default::default(),
     });
     if !plan.is_paused && plan.suspension_reason.is_none() {
@@ -353,9 +357,11 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             };
         }
         match disconnect_reason {
-            DisconnectReason::Restarted
-            | DisconnectReason::LeaderChanging
-            | DisconnectReason::Failed(_) => {
+            DisconnectReason::Restarted => {
+                *cx.not_before.lock() = None;
+                link.set_state(State::Starting);
+            }
+            DisconnectReason::LeaderChanging | DisconnectReason::Failed(_) => {
                 link.set_state(State::Starting);
             }
             DisconnectReason::Stopped => return false,

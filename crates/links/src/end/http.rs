@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::header::RETRY_AFTER;
 use hyper::{HeaderMap, StatusCode};
+use jiff::fmt::rfc2822;
 use menzil_base::clock;
 use menzil_base::http_client::HttpClient;
 use menzil_core::Publish;
@@ -150,15 +151,20 @@ fn check_status(status: StatusCode, headers: &HeaderMap) -> Result<(), RequestFa
     })
 }
 
-/// Parses a number of seconds or a date (RFC 9110 §10.2.3). Some services send fractions of seconds.
+/// Parses a number of seconds or a date (RFC 9110 §10.2.3). Some services send fractions of seconds,
+/// or the looser dates of e-mail.
 fn parse_retry_after(text: &str, now_seconds: u32) -> Option<Duration> {
     if let Ok(seconds) = text.parse::<f64>() {
         return Duration::try_from_secs_f64(seconds.clamp(-1.0, RETRY_AFTER_MAX.as_secs_f64()))
             .ok();
     }
-    let now = UNIX_EPOCH + Duration::from_secs(now_seconds.into());
-    let date = httpdate::parse_http_date(text).ok()?;
-    Some(date.duration_since(now).ok()?.min(RETRY_AFTER_MAX))
+    let seconds = if let Ok(date) = httpdate::parse_http_date(text) {
+        date.duration_since(UNIX_EPOCH).ok()?.as_secs()
+    } else {
+        let date = rfc2822::parse(&text.replace("UTC", "GMT")).ok()?;
+        u64::try_from(date.timestamp().as_second()).ok()?
+    };
+    Some(Duration::from_secs(seconds.checked_sub(now_seconds.into())?).min(RETRY_AFTER_MAX))
 }
 
 #[cfg(test)]
@@ -174,6 +180,8 @@ mod tests {
             ("Thu, 01 Jan 1970 00:01:00 GMT", None),
             ("Thursday, 01-Jan-70 00:02:00 GMT", Some(20)),
             ("Thu Jan  1 00:02:00 1970", Some(20)),
+            ("Thu, 1 Jan 1970 00:02:00 UTC", Some(20)),
+            ("Thu, 01 Jan 1970 01:02:00 +0100", Some(20)),
             ("7.0", Some(7)),
             ("-1", None),
             ("NaN", None),

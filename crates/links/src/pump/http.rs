@@ -30,13 +30,15 @@ const FAILED_AFTER: Duration = Duration::from_secs(1);
 const REMOTE_SOURCE_REASON: &str = "its source is a connection to a broker: give src-uri no host, \
     or move the messages to a local queue with another shovel";
 
+const AUTO_DELETE_ERROR: &str = "the source is an auto-delete queue, which its broker would delete with \
+    its messages when the consumer times out while the HTTP server is down: declare it without \
+    auto-delete, or move its messages to a local queue with another shovel";
+
 /// The recent failures of an HTTP destination.
 #[derive(Default)]
 pub(super) struct HttpFailures {
     /// When the first failed request began, unless a message has left the source since then.
     pub(super) since: Option<Instant>,
-    /// The latest time that a `Retry-After` has named.
-    not_before: Option<Instant>,
     last_error: String,
     has_logged_dead_letter: bool,
     /// The requests whose messages another node was asked to dead-letter, in order. They count as in
@@ -84,14 +86,25 @@ async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Resul
     if source.try_call(passive, NOT_FOUND).await?.is_none() {
         return Ok(());
     }
-    let declare = Request::QueueDeclare(queue.declare_request(false));
-    let Err(mut error) = source.call(declare).await else {
+    let mut declare = queue.declare_request(false);
+    let mut result = source.call(Request::QueueDeclare(declare.clone())).await;
+    if differs_in(&result, "durable") {
+        // The broker names only the first difference.
+        source.reopen_channel().await?;
+        declare.durable = !declare.durable;
+        result = source.call(Request::QueueDeclare(declare)).await;
+        if result.is_err() && !differs_in(&result, "auto_delete") {
+            // Only a classic queue can be transient, so its arguments do not matter.
+            return source.reopen_channel().await;
+        }
+    }
+    if differs_in(&result, "auto_delete") {
+        return Err(AUTO_DELETE_ERROR.into());
+    }
+    let Err(mut error) = result else {
         return Ok(());
     };
     let fix = match error.reply_code {
-        Some(PRECONDITION_FAILED) if is_transient_or_auto_delete(&error) => {
-            return source.reopen_channel().await;
-        }
         Some(PRECONDITION_FAILED) => {
             "give the arguments that it was declared with in src-queue-args"
         }
@@ -106,14 +119,17 @@ async fn verify_arguments(source: &mut BrokerConnection, queue: &Queue) -> Resul
     Err(error)
 }
 
-/// Whether a declaration was refused for a property that only a classic queue can have. RabbitMQ says
-/// that only in its text.
-fn is_transient_or_auto_delete(error: &LinkError) -> bool {
+/// Whether a declaration was refused for this property. RabbitMQ says that only in its text.
+fn differs_in<T>(result: &Result<T, LinkError>, property: &str) -> bool {
+    let Err(error) = result else {
+        return false;
+    };
     // The first mention is the broker's. The queue's name follows it.
-    error
+    let named = error
         .text
         .split_once("inequivalent arg '")
-        .is_some_and(|(_, rest)| rest.starts_with("durable'") || rest.starts_with("auto_delete'"))
+        .and_then(|(_, rest)| rest.split_once('\''));
+    error.reply_code == Some(PRECONDITION_FAILED) && named.is_some_and(|(name, _)| name == property)
 }
 
 impl Forwarder {
@@ -181,9 +197,9 @@ impl Forwarder {
         let multiple = false;
         let is_accepted = false;
         self.window.confirm(request.sequence, multiple, is_accepted);
+        let mut not_before = self.cx.not_before.lock();
+        *not_before = not_before.max(Some(Instant::now() + request.failure.retry_after));
         let failures = &mut self.http_failures;
-        let not_before = Instant::now() + request.failure.retry_after;
-        failures.not_before = failures.not_before.max(Some(not_before));
         failures.since.get_or_insert(request.started_at);
         failures.last_error = request.failure.text;
     }
@@ -228,7 +244,8 @@ impl Forwarder {
         if self.cx.spec.options.reconnect_delay.is_zero() {
             return Some(DisconnectReason::Failed(error));
         }
-        let retry_at = (now + self.backoff.next_delay()).max(failures.not_before.unwrap_or(now));
+        let not_before = self.cx.not_before.lock().unwrap_or(now);
+        let retry_at = (now + self.backoff.next_delay()).max(not_before);
         if retry_at - failures.since.unwrap_or(now) >= FAILED_AFTER {
             self.cx.link.fail(error.cause, &error.text);
         } else {

@@ -102,6 +102,21 @@ def test_retry_after_delays_the_next_request(here, receiver):
     assert "429" in here.failure() and len(receiver.requests) == 1
 
 
+def test_retry_after_outlasts_a_lost_source_but_not_a_restart(here, receiver):
+    here.declare("a")
+    here.publish("a", [b"m"])
+    receiver.answer = lambda _: response(429, "Retry-After: 3000")
+    with contextlib.closing(Wire(here)) as wire:
+        shovel(here, receiver.url, src_uri=wire.uri, reconnect_delay=1)
+        assert "429" in here.failure()
+        wire.cut()
+        here.reaches(state="running", blocked_status="blocked")
+        assert len(receiver.requests) == 1
+        receiver.answer = lambda _: 200
+        here.api.delete("shovels/vhost/%2F/s/restart")
+        here.reaches(forwarded=1)
+
+
 @pytest.mark.parametrize("source", ["local", "amqp10"])
 def test_an_edit_keeps_the_order_of_a_queue_with_a_retry_delay(here, receiver, source):
     here.declare("a", {"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 3_600_000})
@@ -267,6 +282,21 @@ def test_another_broker_must_confirm_that_its_queue_has_no_delivery_limit(here, 
         shovel(here, receiver.url, src_uri=wire.uri, src_queue_args={"x-queue-type": "classic"})
         assert "x-queue-type" in here.failure() and "src-queue-args" in here.failure()
     assert here.count("a") == 1 and not receiver.requests
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_a_queue_of_another_broker_is_a_source_only_without_auto_delete(here, receiver, is_durable):
+    with contextlib.closing(Wire(here, is_foreign=True)) as wire:
+        keys = {"src_uri": wire.uri, "src_queue_args": {"x-queue-type": "classic"}}
+        here.call("queue.declare", queue="a", durable=is_durable, auto_delete=True)
+        here.publish("a", [b"m"])
+        shovel(here, receiver.url, **keys)
+        assert "without auto-delete" in here.failure()
+        assert here.count("a") == 1 and not receiver.requests
+        here.call("queue.declare", queue="b", durable=is_durable)
+        here.publish("b", [b"n"])
+        shovel(here, receiver.url, src_queue="b", **keys)
+        until(lambda: receiver.accepted == [b"n"])
 
 
 def test_an_exchange_of_another_broker_is_a_source_with_a_classic_queue(here, receiver):
