@@ -390,7 +390,7 @@ impl<D: Disk> Journal<D> {
     #[doc(hidden)]
     pub fn check_for_freed_space(&self) {
         let has_space = |free| free >= self.options.segment_bytes;
-        if self.space() == Space::Full && self.free_bytes().is_some_and(has_space) {
+        if self.space() == Space::Full && self.free_bytes().is_none_or(has_space) {
             self.schedule_reserve_file_check();
         }
     }
