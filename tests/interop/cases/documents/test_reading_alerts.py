@@ -385,6 +385,32 @@ def test_a_deletion_joins_two_runs_in_doubt_if_earlier_documents_have_expired(no
     assert (found["start"], found["end"], found["approximate"]) == (at(first + 1), at(first + 6), True)
 
 
+@pytest.mark.parametrize("errors", [[327.67, -127], [-127, 327.67]])
+def test_two_deletions_correct_the_runs_of_a_rollup_with_an_expired_document(node, errors):
+    own = start(node, max_documents=13, alerts=[WARM | {"for_seconds": 300}, WARM | {"name": "any", "for_seconds": 0}])
+    values = [4, 4, 10, 327.67, 10, 10, -127, 10, 10, 10, 10, 4, 4, 327.67]
+    send(own, [reading("a", at(minute), value) for minute, value in enumerate(values)])
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 13)
+    for error in errors:
+        correct(own.api(), DELETE, {"filter": {"celsius": error}})
+
+    def spans():
+        found = own.api().get(f"{AT}/excursions")["excursions"]
+        return sorted((one["alert"], one["start"], one["end"], one["peak"]) for one in found)
+
+    until(lambda: spans() == [(name, at(2), at(11), 10) for name in ("any", "warm")], "one excursion for each alert")
+
+
+def test_a_deleted_reading_that_stays_in_a_coarse_rollup_ends_no_excursion(node):
+    own = start(node, max_documents=30, quarter_hour_max_age_seconds=1800, hour_max_age_seconds=1800)
+    values = [4] * 150 + [10] * 19 + [-127]
+    first = now() - len(values) * 60_000
+    send(own, [reading("a", first + minute * 60_000, value) for minute, value in enumerate(values)])
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 30)
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    until(lambda: [one["end"] for one in own.api().get(f"{AT}/excursions")["excursions"]] == [None], "the open end")
+
+
 def test_alerts_follow_times_that_a_rebuild_moves_back(node, receiver):
     alerts = [WARM | {"for_seconds": 0}]
     own = start(node, {"alert_url": receiver.url}, time_field="misspelt", alerts=alerts)

@@ -119,7 +119,6 @@ impl Tables<'_> {
         let mut runs = Vec::new();
         let mut unended = Vec::new();
         for (mut run, lookup) in marked.iter().cloned().zip(lookups) {
-            let had_exact_end = run.follows_device_time() && !run.is_approximate;
             if let Some(clock) = &mut run.clock {
                 clock.latest = None;
             } else if run
@@ -132,7 +131,10 @@ impl Tables<'_> {
             let has_lost_end = run.span.end.is_some_and(|end| run.has_lost(end));
             run.deleted_ids.clear();
             run.revision = alerts.next_revision();
-            if has_lost_end && had_exact_end && alerts.definition(run.definition).is_some() {
+            if has_lost_end
+                && run.follows_device_time()
+                && alerts.definition(run.definition).is_some()
+            {
                 unended.push(run.clone());
             }
             runs.push(run);
@@ -212,6 +214,7 @@ impl Tables<'_> {
                 }
             }
             neighbours::read(self, state, &mut lookups)?;
+            neighbours::note_missing_latest(self, &mut lookups)?;
             for ((run, lookup), found) in runs.iter().zip(lookups).zip(&mut successors) {
                 if !found.is_final {
                     *found = Successor::among(lookup, run, distance_ms);
@@ -356,8 +359,10 @@ fn earliest_time(row: &Row, state: &State) -> i64 {
 fn shorten(run: &mut Run, lookup: Lookup<'_>, alerts: &mut AlertState) {
     // A rebuild can have moved the rollups that lead to its readings.
     let is_missing = |own: Reading| !run.has_lost(own) && !lookup.has_found(own);
-    let is_incomplete =
-        run.follows_device_time() && (lookup.is_incomplete || run.span.readings().any(is_missing));
+    let has_one_reading = run.span.first == run.span.last && !run.is_approximate;
+    let is_incomplete = run.follows_device_time()
+        && !has_one_reading
+        && (lookup.is_incomplete || run.span.readings().any(is_missing));
     let is_exact = run.follows_device_time() && !is_incomplete;
     run.is_approximate |= is_incomplete || alerts.definition(run.definition).is_none();
     match remaining_span(run, lookup.neighbours) {
@@ -420,6 +425,7 @@ fn join(earlier: &Run, mut later: Run, alerts: &mut AlertState) -> Run {
             || alerts
                 .definition(later.definition)
                 .is_some_and(|own| span.lasts(own.for_seconds));
+        later.is_approximate |= earlier.is_approximate;
         later.update(span, is_excursion, alerts);
     }
     later

@@ -50,7 +50,9 @@ pub(super) struct Lookup<'a> {
     rollups: Vec<Summary>,
     resolution: Resolution,
     pub(super) neighbours: Vec<Reading>,
-    /// The ids of the neighbours that end a rollup, but whose documents were not found.
+    /// The document of the series' latest reading.
+    latest_id: Option<i64>,
+    /// The ids of the neighbours that end a rollup or the series, but whose documents were not found.
     pub(super) missing_ids: Vec<i64>,
     /// Whether some of the needed readings could not be read.
     pub(super) is_incomplete: bool,
@@ -116,6 +118,31 @@ pub(super) fn read(
     Ok(())
 }
 
+/// Adds each series' latest reading to the missing ones if its document no longer exists.
+pub(super) fn note_missing_latest(
+    tables: &mut Tables<'_>,
+    lookups: &mut [Lookup<'_>],
+) -> Result<(), Error> {
+    let mut missing: BTreeSet<_> = lookups.iter().filter_map(|own| own.latest_id).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let select = format!(
+        "SELECT id FROM {} WHERE id IN ({})",
+        tables.db.table(tables.name.as_str()),
+        sql_list(missing.iter().copied())
+    );
+    tables.db.select(&select, None, &mut |row| {
+        missing.remove(&row.integer(0)?);
+        Ok(())
+    })?;
+    for lookup in lookups {
+        let latest_id = lookup.latest_id.filter(|id| missing.contains(id));
+        lookup.missing_ids.extend(latest_id);
+    }
+    Ok(())
+}
+
 /// Returns for each lookup whether its two readings are still stored, and none of its series has
 /// arrived between them. This needs no rollups.
 pub(super) fn are_consecutive(
@@ -164,6 +191,7 @@ impl<'a> Lookup<'a> {
             rollups: Vec::new(),
             resolution: Resolution::Day,
             neighbours: Vec::new(),
+            latest_id: None,
             missing_ids: Vec::new(),
             is_incomplete: false,
         }
@@ -225,6 +253,7 @@ impl<'a> Lookup<'a> {
         self.is_incomplete |= usable.is_none();
         self.resolution = usable.unwrap_or(Resolution::Day);
         self.neighbours.push(latest);
+        self.latest_id = Some(latest.id);
         (
             self.resolution.period_start(from),
             self.resolution.period_start(to),
