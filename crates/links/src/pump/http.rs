@@ -34,6 +34,10 @@ const AUTO_DELETE_ERROR: &str = "the source is an auto-delete queue, which its b
     its messages when the consumer times out while the HTTP server is down: declare it without \
     auto-delete, or move its messages to a local queue with another shovel";
 
+const EXPIRES_ERROR: &str = "the source has x-expires, so its broker would delete it with its messages \
+    when the consumer times out while the HTTP server is down: declare it without x-expires, or move its \
+    messages to a local queue with another shovel";
+
 /// The recent failures of an HTTP destination.
 #[derive(Default)]
 pub(super) struct HttpFailures {
@@ -65,6 +69,9 @@ pub(super) async fn prepare_source(
     }
     if source.supports_message_ids() {
         return Ok(());
+    }
+    if queue.arguments.find(b"x-expires").is_some() {
+        return Err(EXPIRES_ERROR.into());
     }
     if is_classic(queue) || has_no_delivery_limit(queue) {
         return verify_arguments(source, queue).await;

@@ -299,6 +299,16 @@ def test_a_queue_of_another_broker_is_a_source_only_without_auto_delete(here, re
         until(lambda: receiver.accepted == [b"n"])
 
 
+def test_a_queue_of_another_broker_is_a_source_only_without_an_expiry(here, receiver):
+    arguments = {"x-queue-type": "classic", "x-expires": 3_600_000}
+    here.declare("a", arguments)
+    here.publish("a", [b"m"])
+    with contextlib.closing(Wire(here, is_foreign=True)) as wire:
+        shovel(here, receiver.url, src_uri=wire.uri, src_queue_args=arguments)
+        assert "without x-expires" in here.failure()
+    assert here.count("a") == 1 and not receiver.requests
+
+
 def test_an_exchange_of_another_broker_is_a_source_with_a_classic_queue(here, receiver):
     with contextlib.closing(Wire(here, is_foreign=True)) as wire:
         here.shovel(src_uri=wire.uri, src_exchange="amq.fanout", src_queue_args={"x-queue-type": "classic"},
