@@ -41,7 +41,7 @@ pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<E
 pub(super) fn pause_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
     let name = &queue.definition.name;
     let mut sentences = vec![format!(
-        "Queue {} is paused with {} waiting. Publishing continues, so it can grow.",
+        "Queue {} is paused with {} waiting. A pause does not stop publishers, so it can grow.",
         quoted(name),
         format_count(queue.ready, "message"),
     )];
