@@ -22,7 +22,7 @@ use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
 use tracing::Level;
 
-pub use subscriber::{level, set_level, subscribe};
+pub use subscriber::{file_path, level, set_level, subscribe};
 
 use crate::config::{LogLevel, Settings};
 
@@ -110,7 +110,35 @@ pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 /// Installs Menzil's subscriber, unless the process already has a subscriber. Then logs any
 /// destination that could not be opened, and the message of the day (`motd_file`).
 pub fn install(settings: &Settings, sink: Option<Sink>) {
-    // Failures can be logged only after the subscriber is installed.
+    let _ = tracing::subscriber::set_global_default(subscriber::LogSubscriber::new(settings, sink));
+    subscriber::set_levels(settings);
+    open_destinations(settings);
+    if let Err(cause) = http::open(settings) {
+        let message = "cannot write log_http_file, so requests are not logged";
+        error(message, &[("why", &cause)]);
+    }
+
+    if !settings.motd_file.as_os_str().is_empty()
+        && let Err(cause) = log_motd(&settings.motd_file)
+    {
+        let file = settings.motd_file.display();
+        warn("cannot read motd_file", &[("file", &file), ("why", &cause)]);
+    }
+}
+
+/// Applies reloaded levels and destinations. A level from [`set_level`] stays unless the settings
+/// have changed the levels.
+#[doc(hidden)]
+pub fn reload(previous: &Settings, settings: &Settings) {
+    if previous.log_level != settings.log_level || previous.log_levels != settings.log_levels {
+        subscriber::set_levels(settings);
+    }
+    open_destinations(settings);
+}
+
+/// A destination that cannot be opened is left out, so that it stops no start or reload.
+fn open_destinations(settings: &Settings) {
+    // Failures are logged to the destinations that remain.
     let mut failures = Vec::new();
     let file = file::LogFile::open(&settings.log_file, settings).unwrap_or_else(|cause| {
         failures.push((
@@ -120,27 +148,12 @@ pub fn install(settings: &Settings, sink: Option<Sink>) {
         None
     });
     let syslog = syslog::Syslog::open(settings).unwrap_or_else(|cause| {
-        failures.push(("cannot use log_syslog; correct it and restart", cause));
+        failures.push(("cannot use log_syslog; correct it and reload", cause));
         None
     });
-    if let Err(cause) = http::open(settings) {
-        failures.push((
-            "cannot write log_http_file, so requests are not logged",
-            cause,
-        ));
-    }
-
-    let subscriber = subscriber::LogSubscriber::new(settings, file, syslog, sink);
-    let _ = tracing::subscriber::set_global_default(subscriber);
+    subscriber::set_destinations(settings, file, syslog);
     for (message, cause) in failures {
         error(message, &[("why", &cause)]);
-    }
-
-    if !settings.motd_file.as_os_str().is_empty()
-        && let Err(cause) = log_motd(&settings.motd_file)
-    {
-        let file = settings.motd_file.display();
-        warn("cannot read motd_file", &[("file", &file), ("why", &cause)]);
     }
 }
 

@@ -1,6 +1,6 @@
-//! Reloads users, anonymous access, TLS files, topic rules (the MQTT access control lists) and the
-//! limits and redirection of MQTT clients on SIGHUP, and turns listeners on or off. If any of them
-//! cannot be loaded, nothing changes.
+//! Reloads users, anonymous access, TLS files, topic rules (the MQTT access control lists), the
+//! limits and redirection of MQTT clients and the log's settings on SIGHUP, and turns listeners on or
+//! off. If any of them except a destination of the log cannot be loaded, nothing changes.
 
 mod changes;
 mod successors;
@@ -191,6 +191,7 @@ async fn try_reload(
             service.reload(listener, rules.clone());
         }
     }
+    log::reload(&applied.settings, &settings);
     applied.settings = settings;
     applied.listeners = listeners;
 

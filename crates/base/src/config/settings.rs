@@ -336,7 +336,7 @@ declare_settings! {
     mqtt_redirect: Redirect = Redirect::Off,
         Rule::OneOf(&["off", "temporary", "permanent"]), Reloadable;
     /// Maximum session expiry interval, in seconds; `u32::MAX` allows sessions that never expire.
-    mqtt_session_expiry_max: u32 = u32::MAX, Rule::Number(0, 4_294_967_295);
+    mqtt_session_expiry_max: u32 = u32::MAX, Rule::Number(0, 4_294_967_295), Reloadable;
     /// Maximum messages queued in an MQTT session.
     mqtt_session_messages_max: u64 = 100_000, Rule::Number(1, 1 << 32), Reloadable;
     /// Maximum size of a session's queued payloads, topics and properties.
@@ -625,11 +625,12 @@ declare_settings! {
     // Logs and traces
 
     /// Lowest level that is logged: `error`, `warn`, `info` or `debug`.
-    log_level: LogLevel = LogLevel::Info, Rule::OneOf(&["error", "warn", "info", "debug"]);
+    log_level: LogLevel = LogLevel::Info,
+        Rule::OneOf(&["error", "warn", "info", "debug"]), Reloadable;
     /// The format of log lines.
     log_format: LogFormat = LogFormat::Text, Rule::OneOf(&["text", "json"]);
     /// A file that gets a copy of the log.
-    log_file: PathBuf = PathBuf::new(), Rule::Text;
+    log_file: PathBuf = PathBuf::new(), Rule::Text, Reloadable;
     /// The size at which a log file is rotated; 0 disables rotation by size.
     log_file_bytes_max: Size = Size::mib(100), Rule::Bytes(0, 1024 * GIB);
     /// The number of rotated log files that are kept.
@@ -637,9 +638,9 @@ declare_settings! {
     /// When log files are rotated, in UTC and RabbitMQ's notation, such as `$D0`.
     log_rotation_date: String = String::new(), Rule::Text;
     /// Levels of categories and destinations, each `NAME=LEVEL`.
-    log_levels: Vec<String> = Vec::new(), Rule::Headers;
+    log_levels: Vec<String> = Vec::new(), Rule::Headers, Reloadable;
     /// A syslog server that gets the log, as a list of `NAME=VALUE`.
-    log_syslog: Vec<String> = Vec::new(), Rule::Headers;
+    log_syslog: Vec<String> = Vec::new(), Rule::Headers, Reloadable;
     /// The virtual host whose `amq.rabbitmq.log` gets the log.
     log_virtual_host: String = String::new(), Rule::Text;
     /// Whether to publish the log under `$SYS/broker/log/`, as mosquitto's `log_dest topic` does.

@@ -18,7 +18,7 @@ const HOUR_SECONDS: u64 = 3600;
 const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 pub(super) struct LogFile {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// The size at which the file is rotated, or 0 for no limit.
     bytes_max: u64,
     schedule: Option<RotationSchedule>,

@@ -8,6 +8,7 @@
 //! Levels compare by verbosity, so `Error` is the smallest.
 
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -39,6 +40,11 @@ const EXCHANGE_LINES_MAX: usize = 4096;
 const EXCHANGE_LINE_BYTES_MAX: usize = 8 << 10;
 
 static LEVELS: RwLock<Levels> = RwLock::new(Levels::without_categories(LogLevel::Info));
+static DESTINATIONS: RwLock<Destinations> = RwLock::new(Destinations {
+    file: None,
+    syslog: None,
+    exchange_level: LogLevel::Debug,
+});
 static EXCHANGE_SENDER: OnceLock<broadcast::Sender<(LogLevel, String)>> = OnceLock::new();
 
 /// The least severe levels that are logged.
@@ -76,14 +82,42 @@ impl Levels {
     }
 }
 
-/// Formats each event as a line, and writes it to standard error and the configured destinations.
-pub(super) struct LogSubscriber {
-    format: LogFormat,
+/// The destinations that a reload can change.
+struct Destinations {
     file: Option<LogFile>,
     syslog: Option<Syslog>,
     /// The least severe level that is sent to the exchange.
     exchange_level: LogLevel,
+}
+
+/// Formats each event as a line, and writes it to standard error and the configured destinations.
+pub(super) struct LogSubscriber {
+    format: LogFormat,
     sink: Option<super::Sink>,
+}
+
+pub(super) fn set_levels(settings: &Settings) {
+    let levels = Levels {
+        default: settings.log_level,
+        categories: CATEGORIES.map(|(name, _)| settings.log_level_for(name)),
+    };
+    levels.install();
+}
+
+pub(super) fn set_destinations(settings: &Settings, file: Option<LogFile>, syslog: Option<Syslog>) {
+    *DESTINATIONS.write() = Destinations {
+        file,
+        syslog,
+        exchange_level: settings
+            .log_level_for("exchange")
+            .unwrap_or(LogLevel::Debug),
+    };
+}
+
+/// The file that gets a copy of the log.
+#[doc(hidden)]
+pub fn file_path() -> Option<PathBuf> {
+    Some(DESTINATIONS.read().file.as_ref()?.path.clone())
 }
 
 /// Sets the least severe level that is logged. As in RabbitMQ, it applies to all categories.
@@ -112,24 +146,9 @@ fn to_log_level(level: Level) -> LogLevel {
 }
 
 impl LogSubscriber {
-    pub(super) fn new(
-        settings: &Settings,
-        file: Option<LogFile>,
-        syslog: Option<Syslog>,
-        sink: Option<super::Sink>,
-    ) -> Self {
-        let levels = Levels {
-            default: settings.log_level,
-            categories: CATEGORIES.map(|(name, _)| settings.log_level_for(name)),
-        };
-        levels.install();
+    pub(super) fn new(settings: &Settings, sink: Option<super::Sink>) -> Self {
         Self {
             format: settings.log_format,
-            file,
-            syslog,
-            exchange_level: settings
-                .log_level_for("exchange")
-                .unwrap_or(LogLevel::Debug),
             sink,
         }
     }
@@ -179,19 +198,21 @@ impl Subscriber for LogSubscriber {
         // ignored.
         let _ = std::io::stderr().write_all(text.as_bytes());
         super::recent::push(&text);
-        if let Some(file) = &self.file {
+        let destinations = DESTINATIONS.read();
+        if let Some(file) = &destinations.file {
             // Standard error has the line, even if the file's disk is full.
             let _ = file.append(&text);
         }
-        if let Some(syslog) = &self.syslog {
+        if let Some(syslog) = &destinations.syslog {
             syslog.send(&time, level, &text);
         }
         if let Some(sender) = EXCHANGE_SENDER.get()
-            && level <= self.exchange_level
+            && level <= destinations.exchange_level
         {
             let truncated = text.get(..text.floor_char_boundary(EXCHANGE_LINE_BYTES_MAX));
             let _ = sender.send((level, truncated.unwrap_or_default().to_owned()));
         }
+        drop(destinations);
         if let Some(sink) = self.sink {
             sink(since_epoch, level, &content.message, &fields);
         }

@@ -64,6 +64,7 @@ impl VhostSettings {
                 messages_max: settings.mqtt_session_messages_max,
                 bytes_max: settings.mqtt_session_bytes_max.0,
                 queue_qos0: settings.mqtt_queue_qos0,
+                expiry_max: settings.mqtt_session_expiry_max,
             },
             sys_interval: Duration::from_secs(settings.mqtt_sys_interval_seconds),
         }

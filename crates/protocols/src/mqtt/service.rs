@@ -115,6 +115,7 @@ impl service::Service for Service {
             connect_bytes_max: self.config.connect_bytes_max.min(reloaded.packet_bytes_max),
             in_flight_max: reloaded.in_flight_max,
             keep_alive_max_s: reloaded.keep_alive_max_s,
+            session_expiry_max_s: reloaded.session_expiry_max_s,
             retain_available: reloaded.retain_available,
             assigns_client_ids: reloaded.assigns_client_ids,
             assigned_id_prefix: reloaded.assigned_id_prefix,

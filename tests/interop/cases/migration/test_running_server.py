@@ -9,6 +9,7 @@ import pytest
 
 from mqtt_node import node, user_entry  # noqa: F401
 from support.neighbours import HOST
+from support.polling import until
 from support.real_mosquitto import connect, is_admitted, password_file, reserved_ports, resume
 
 NOT_AUTHORIZED = 0x87
@@ -145,6 +146,35 @@ def test_new_connections_get_the_reloaded_limits(node, ports):
     server = node(listener(ports[0], True))
     assert "restart" not in server.reload(listener(ports[0], True) + "allow_zero_length_clientid false\n")
     assert [is_admitted(server.mqtt_port, client_id=name) for name in ("", "named")] == [False, True]
+
+
+def test_a_reload_changes_the_longest_expiry_of_sessions(node, ports):
+    def granted(client_id):
+        resume(server.mqtt_port, client_id).disconnect()
+        return server.api().get(f"mqtt/sessions/%2F/{client_id}")["expiry_seconds"]
+
+    server = node(listener(ports[0], True) + "persistent_client_expiration 1h\n", guest="true")
+    assert granted("early") == 3600
+    assert "restart" not in server.reload(listener(ports[0], True) + "persistent_client_expiration 2d\n")
+    assert [granted("early"), granted("late")] == [2 * 86_400] * 2
+
+
+def test_a_reload_changes_the_level_and_the_file_of_the_log(node, ports, tmp_path):
+    def conf(file, more="", allows_anonymous=True):
+        return f"{listener(ports[0], allows_anonymous)}log_dest file {tmp_path / file}\n{more}"
+
+    def level():
+        return server.api().get("nodes")[0]["log_level"]
+
+    server = node(conf("first"), guest="true")
+    assert "restart" not in server.reload(conf("second", "log_type debug\n"))
+    until(lambda: "reloaded" in (tmp_path / "second").read_text(), "the line in the new file")
+    assert "reloaded" not in (tmp_path / "first").read_text()
+    assert (level(), server.api().get("log")["file"]) == ("debug", str(tmp_path / "second"))
+
+    server.api().put("log-level", {"level": "info"})
+    assert "cannot write log_file" in server.reload(conf("first/below", "log_type debug\n", allows_anonymous=False))
+    assert level() == "info" and not is_admitted(server.mqtt_port)
 
 
 def test_existing_sessions_get_the_reloaded_limits(node, ports):

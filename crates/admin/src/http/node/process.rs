@@ -143,10 +143,10 @@ struct RecentLog {
 #[cfg_attr(test, utoipa::path(get, path = "/api/log", tag = "service",
     params(("after" = Option<u64>, Query, description = "Only lines with a higher number")),
     responses((status = 200, body = RecentLog))))]
-pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
+pub(crate) async fn recent_lines(query: Query) -> Reply {
     let recent = log::recent::lines_after(query.number("after")?.unwrap_or(0));
     // Without `log_file`, the log goes to standard error, which may be redirected to a file.
-    let file = std::path::absolute(&node.settings.log_file)
+    let file = std::path::absolute(log::file_path().unwrap_or_default())
         .or_else(|_| std::fs::read_link("/proc/self/fd/2"))
         .ok()
         .filter(|file| file.is_file());

@@ -14,6 +14,8 @@ pub struct SessionQueueLimits {
     pub bytes_max: u64,
     /// Whether an offline session keeps QoS 0 messages.
     pub queue_qos0: bool,
+    /// The longest expiry interval that a connecting client gets, in seconds.
+    pub expiry_max: u32,
 }
 
 impl Shard {
@@ -22,6 +24,7 @@ impl Shard {
     pub fn set_session_limits(&mut self, limits: SessionQueueLimits) {
         let settings = &mut self.settings.sessions;
         settings.queue_qos0 = limits.queue_qos0;
+        settings.expiry_max = limits.expiry_max;
         if settings.messages_max == limits.messages_max && settings.bytes_max == limits.bytes_max {
             return;
         }
