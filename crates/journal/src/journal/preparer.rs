@@ -389,10 +389,16 @@ impl<D: Disk> Journal<D> {
     /// itself only while it lacks segments, and not after a request for more than its usual number.
     #[doc(hidden)]
     pub fn check_for_freed_space(&self) {
-        let has_space = |free| free >= self.options.segment_bytes;
-        if self.space() == Space::Full && self.free_bytes().is_none_or(has_space) {
+        if self.may_have_freed_space() {
             self.schedule_reserve_file_check();
         }
+    }
+
+    /// Whether the disk was found full, but may now have space for a segment.
+    #[doc(hidden)]
+    pub fn may_have_freed_space(&self) -> bool {
+        let has_space = |free| free >= self.options.segment_bytes;
+        self.space() == Space::Full && self.free_bytes().is_none_or(has_space)
     }
 
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one

@@ -80,7 +80,11 @@ impl<'a> ShardLog<'a> {
         self.hand_over();
         match space {
             Space::Ample => self.journal.make_room(bytes),
-            Space::Full => self.journal.has_room(bytes),
+            // The journal notices freed space only at its next retry, and publishers may resume earlier.
+            Space::Full => {
+                self.journal.has_room(bytes)
+                    || (self.journal.may_have_freed_space() && self.journal.make_room(bytes))
+            }
         }
     }
 
