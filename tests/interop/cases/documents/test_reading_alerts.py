@@ -401,6 +401,19 @@ def test_two_deletions_correct_the_runs_of_a_rollup_with_an_expired_document(nod
     until(lambda: spans() == [(name, at(2), at(11), 10) for name in ("any", "warm")], "one excursion for each alert")
 
 
+def test_a_run_continues_after_its_end_is_deleted_beside_an_expired_document(node):
+    own = start(node, max_documents=6)
+    send(own, [reading("a", at(minute), value) for minute, value in enumerate([4, 4, 10, 10, 10, 10, -127])])
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 6)
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    send(own, [reading("a", at(minute), value) for minute, value in enumerate([10, 10, 10, 10, 4], 7)])
+
+    def spans():
+        return [(one["start"], one["end"]) for one in own.api().get(f"{AT}/excursions")["excursions"]]
+
+    until(lambda: spans() == [(at(2), at(11))], "the excursion")
+
+
 def test_a_deleted_reading_that_stays_in_a_coarse_rollup_ends_no_excursion(node):
     own = start(node, max_documents=30, quarter_hour_max_age_seconds=1800, hour_max_age_seconds=1800)
     values = [4] * 150 + [10] * 19 + [-127]

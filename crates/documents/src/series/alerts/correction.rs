@@ -187,7 +187,6 @@ impl Tables<'_> {
                         run = joined;
                     }
                 }
-                _ if successor.is_uncertain => {}
                 end => run.update(Span { end, ..run.span }, run.is_excursion, alerts),
             }
             if successor.is_uncertain {
