@@ -26,6 +26,9 @@ use crate::pace::Throttle;
 pub(crate) const FOREIGN_BLOCK_TEXT: &str =
     "a backlog or the max-bytes limit of the destination blocks publishers";
 
+/// While a virtual host has blocks, they are checked again after this much, as for a connection's reads.
+const BLOCKED_BATCH_BYTES_MAX: u64 = 128 << 10;
+
 pub(crate) struct LocalConnection {
     pub(super) client: Client,
     node: Arc<Node>,
@@ -174,7 +177,17 @@ impl LocalConnection {
         if self.is_over_quota() && self.quota_throttle.throttled_until().is_some() {
             return Ok(0);
         }
-        self.client.count_unblocked(messages, &self.origin).await
+        let mut bytes = 0;
+        let batch: Vec<_> = messages
+            .iter()
+            .copied()
+            .take_while(|message| {
+                let has_room = bytes < BLOCKED_BATCH_BYTES_MAX;
+                bytes += message.borrowed().total_bytes();
+                has_room
+            })
+            .collect();
+        self.client.count_unblocked(&batch, &self.origin).await
     }
 
     fn is_over_quota(&self) -> bool {

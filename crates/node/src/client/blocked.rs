@@ -21,6 +21,8 @@ pub enum MessageOrigin {
     SameVirtualHost,
     /// As `SameVirtualHost`, from the named queue. The backlog for which that queue is blocked does
     /// not stop them either, so that dead letters can return to the queue that they came from.
+    /// Messages that come from a stream or reach several queues add to what is stored, so they stop
+    /// at the highest excess of a block.
     Queue(Name),
 }
 
@@ -109,10 +111,15 @@ impl Client {
         let source_reason = source
             .and_then(|queue| batch.shard().find_queue_block(queue))
             .map(|block| block.full_reason);
+        let is_from_stream = matches!(origin, MessageOrigin::Queue(name)
+            if batch.shard().stream_id(name.as_bytes()).is_some());
         messages.iter().enumerate().find_map(|(index, message)| {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
-            let is_exempt = if block.is_quota {
+            let adds_copies = is_from_stream || (source.is_some() && block.has_several_targets);
+            let is_exempt = if adds_copies && !block.has_exemptions() {
+                false
+            } else if block.is_quota {
                 *origin != MessageOrigin::New
             } else {
                 // A reason names the backlog that causes the block.

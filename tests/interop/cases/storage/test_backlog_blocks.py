@@ -643,6 +643,40 @@ def test_a_shovel_returns_dead_letters_to_the_queue_that_is_blocked_for_them(nod
     worker.expect(1, "basic.deliver")
 
 
+def local_shovel(node, source, exchange, **keys):
+    shovel = {"src-uri": "amqp:///%2F", "src-queue": source, "dest-uri": "amqp:///%2F", "dest-exchange": exchange}
+    node.api().put(f"parameters/shovel/%2F/{source}", {"value": shovel | keys})
+
+
+def link_errors(node):
+    return " ".join(one["error"] or "" for one in node.api().get("links"))
+
+
+def test_a_shovel_that_feeds_its_own_stream_waits_and_raises_no_alarm(node):
+    conn = node.amqp(confirms=True)
+    conn.call(1, "queue.declare", queue="audit", durable=True, arguments={"x-queue-type": "stream"})
+    conn.call(1, "queue.bind", queue="audit", exchange="amq.fanout")
+    leave_headroom(node, 256, 100)
+    settled_publish(conn, 1, "amq.fanout", "", BODY, PERSISTENT)
+    local_shovel(node, "audit", "amq.fanout", **{"src-consumer-args": {"x-stream-offset": "first"}})
+    assert "stream 'audit'" in until(lambda: link_errors(node), "the block")
+    assert settled_publish(node.amqp("q", confirms=True), 1, "", "q", b"other", PERSISTENT).name == "basic.ack"
+
+
+def test_a_shovel_into_many_queues_waits_at_the_highest_excess_of_the_quota(node):
+    conn = node.amqp("source", confirms=True)
+    for number in range(100):
+        conn.call(1, "queue.declare", queue=f"q{number}", durable=True)
+        conn.call(1, "queue.bind", queue=f"q{number}", exchange="amq.fanout")
+    for _ in range(30):
+        settled_publish(conn, 1, "", "source", bytes(100_000), PERSISTENT)
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
+    until(lambda: findings(node, "publishers_blocked"), "the block")
+    local_shovel(node, "source", "amq.fanout")
+    assert "max-bytes" in until(lambda: link_errors(node), "the link to wait")
+    assert 0 < ready_count(conn, 1, "q0") < 30
+
+
 def test_the_quota_ignores_messages_that_offline_sessions_drop(node):
     for number in range(10):
         device = node.mqtt(f"device-{number}", clean=False)

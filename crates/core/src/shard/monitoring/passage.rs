@@ -33,6 +33,8 @@ pub struct PublishBlock {
     pub(crate) exemption: Exemption,
     /// Whether the message says that a running task has sent it.
     pub(crate) is_subtask: bool,
+    /// Whether the message is routed to more than one queue.
+    pub has_several_targets: bool,
     /// The backlog that uses the space, if there is a single one.
     cause: Option<BacklogId>,
     /// What the publishes of stalled workers may still add.
@@ -225,6 +227,7 @@ impl Shard {
             full_reason: BlockReason::clone(reason),
             is_quota: true,
             is_subtask: false,
+            has_several_targets: false,
             exemption: quota.excess().exemption(),
             cause: None,
             remaining_bytes: quota.remaining_bytes(),
@@ -241,6 +244,7 @@ impl Shard {
             full_reason: BlockReason::clone(&block.full_reason),
             is_quota: false,
             is_subtask: false,
+            has_several_targets: false,
             exemption: excess.exemption(),
             cause: Some(block.cause),
             remaining_bytes: excess.remaining_bytes(),
@@ -258,6 +262,7 @@ impl Shard {
             reason,
             is_quota: false,
             is_subtask: false,
+            has_several_targets: false,
             exemption: Exemption::Nobody,
             cause: None,
             remaining_bytes: 0,
@@ -308,6 +313,7 @@ impl Shard {
             full_reason: reason(&name.to_string()),
             is_quota: false,
             is_subtask: false,
+            has_several_targets: false,
             exemption,
             cause: None,
             remaining_bytes: 0,

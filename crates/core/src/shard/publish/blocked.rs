@@ -261,6 +261,7 @@ impl Shard {
         let mut block = block?;
         self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
+        block.has_several_targets = targets.queues().len() > 1;
         Some(block)
     }
 
