@@ -1,27 +1,30 @@
 //! Blocks for disk space that a backlog's messages do not show: the documents of a collection, and
 //! the transactions that a queue keeps (ADR 0022).
 //!
-//! A survey cannot find such a backlog, so the node stores it. Otherwise each restart and each change of
-//! leader would give it another share of the remaining space.
+//! A survey cannot find such a backlog, and overlooks an abandoned one beside much larger ones, so the
+//! node stores both kinds. Otherwise each restart and each change of leader would give them another
+//! share of the remaining space.
 
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, Measurement};
 use super::blocks::TrackedBacklog;
 use super::collection::CollectionShare;
+use super::growth::IGNORED_GROWTH_BYTES;
 use super::pinned::Pinned;
 use super::pressure::Resource;
 use crate::queue::QueueTable;
 use crate::shard::Shard;
 
-/// A backlog that is blocked for disk space outside its messages.
+/// A backlog that is blocked for disk space, and that a survey may not find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndirectCause {
     /// The backlog.
     pub queue: QueueId,
     /// The number of its messages.
     pub message_count: u64,
-    /// The size of its documents, or of the other messages in its transactions.
+    /// The size of its documents, or of the other messages in its transactions. It is 0 for
+    /// another abandoned backlog.
     pub bytes: u64,
     /// Whether retention had begun to delete its documents.
     pub was_trimmed: bool,
@@ -37,13 +40,19 @@ impl IndirectCause {
         if block.resource != Resource::Disk {
             return None;
         }
-        let bytes = match &tracked.collection {
-            Some(share) => share.document_bytes(),
-            None => tracked.pinned.as_ref()?.bytes(),
+        let measurement = Measurement::of(queues, queue);
+        let is_abandoned = measurement.disk_bytes > IGNORED_GROWTH_BYTES
+            && !measurement.is_consumed()
+            && !tracked.growth.is_drained;
+        let bytes = match (&tracked.collection, &tracked.pinned) {
+            (Some(share), _) => share.document_bytes(),
+            (None, Some(pinned)) => pinned.bytes(),
+            (None, None) if is_abandoned && !queue.is_backlog() => 0,
+            (None, None) => return None,
         };
         Some(Self {
             queue,
-            message_count: Measurement::of(queues, queue).message_count,
+            message_count: measurement.message_count,
             bytes,
             is_joint: tracked.was_blocked_jointly,
             was_trimmed: tracked
@@ -71,7 +80,7 @@ impl Shard {
             let share =
                 CollectionShare::restored(blocks.database_bytes, cause.bytes, cause.was_trimmed);
             tracked.collection = Some(Box::new(share));
-        } else {
+        } else if cause.bytes > 0 {
             tracked.pinned = Some(Box::new(Pinned::new(cause.bytes, &measurement)));
         }
         tracked.update(measurement, blocks.database_bytes);

@@ -411,9 +411,11 @@ impl Shard {
         review.blocked_count += 1;
         let tracked = self.monitoring.blocks.tracked.get(&block.cause);
         if block.cause == id
-            && review.indirect_causes.len() < INDIRECT_CAUSES_MAX
+            && review.indirect_causes.len() < 2 * INDIRECT_CAUSES_MAX
             && let Some(cause) =
                 tracked.and_then(|own| IndirectCause::of(&self.queues.by_id, id, own))
+            // Abandoned backlogs leave room for the other kinds, which no survey finds.
+            && (cause.bytes > 0 || review.indirect_causes.len() < INDIRECT_CAUSES_MAX)
         {
             review.indirect_causes.push(cause);
         }

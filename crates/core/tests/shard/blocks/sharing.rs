@@ -191,3 +191,23 @@ fn a_block_for_kept_transactions_is_restored_unless_the_queue_has_shrunk() {
     assert!(blocked(&mut world).is_empty());
     assert!(restore(&mut world).is_empty());
 }
+
+#[test]
+fn the_block_of_an_abandoned_queue_is_restored_unless_the_queue_has_shrunk() {
+    let mut world = world_with(&["abandoned"], LOW_DISK);
+    feed(&mut world, "abandoned", 40);
+    let [cause] = review(&mut world).indirect_causes[..] else {
+        panic!("the block is not stored");
+    };
+    let restore = |world: &mut World| {
+        world.restart();
+        world.shard.set_pressure(LOW_DISK);
+        assert!(blocked(world).is_empty());
+        world.shard.restore_block(cause);
+        blocked(world)
+    };
+    assert_eq!(restore(&mut world), ["queue 'abandoned'"]);
+    let mut shrunk = world_with(&["abandoned"], Pressure::default());
+    feed(&mut shrunk, "abandoned", 30);
+    assert!(restore(&mut shrunk).is_empty());
+}
