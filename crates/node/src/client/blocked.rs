@@ -22,7 +22,7 @@ pub enum MessageOrigin {
     /// As `SameVirtualHost`, from the named queue. The backlog for which that queue is blocked does
     /// not stop them either, so that dead letters can return to the queue that they came from.
     /// Messages that come from a stream or reach several queues add to what is stored, so they stop
-    /// at the highest excess of a block.
+    /// if they would add to a backlog.
     Queue(Name),
 }
 
@@ -117,7 +117,7 @@ impl Client {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
             let adds_copies = is_from_stream || (source.is_some() && block.has_several_targets);
-            let is_exempt = if adds_copies && !block.has_exemptions() {
+            let is_exempt = if adds_copies && block.stops_copies {
                 false
             } else if block.is_quota {
                 *origin != MessageOrigin::New

@@ -657,9 +657,10 @@ def test_a_shovel_that_feeds_its_own_stream_waits_and_raises_no_alarm(node):
     conn.call(1, "queue.declare", queue="audit", durable=True, arguments={"x-queue-type": "stream"})
     conn.call(1, "queue.bind", queue="audit", exchange="amq.fanout")
     leave_headroom(node, 256, 100)
-    settled_publish(conn, 1, "amq.fanout", "", BODY, PERSISTENT)
+    flood(conn, "amq.fanout", "")
     local_shovel(node, "audit", "amq.fanout", **{"src-consumer-args": {"x-stream-offset": "first"}})
     assert "stream 'audit'" in until(lambda: link_errors(node), "the block")
+    assert node.api().get("links")[0]["forwarded"] == 0
     assert settled_publish(node.amqp("q", confirms=True), 1, "", "q", b"other", PERSISTENT).name == "basic.ack"
 
 
@@ -670,11 +671,18 @@ def test_a_shovel_into_many_queues_waits_at_the_highest_excess_of_the_quota(node
         conn.call(1, "queue.bind", queue=f"q{number}", exchange="amq.fanout")
     for _ in range(30):
         settled_publish(conn, 1, "", "source", bytes(100_000), PERSISTENT)
+    for name in "short", "other", "work":
+        conn.call(1, "queue.declare", queue=name, durable=True)
+    for name in "short", "other":
+        conn.call(1, "queue.bind", queue=name, exchange="amq.direct", routing_key="work")
+    settled_publish(conn, 1, "", "work", b"task", PERSISTENT)
     node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
     until(lambda: findings(node, "publishers_blocked"), "the block")
     local_shovel(node, "source", "amq.fanout")
     assert "max-bytes" in until(lambda: link_errors(node), "the link to wait")
     assert 0 < ready_count(conn, 1, "q0") < 30
+    local_shovel(node, "work", "amq.direct")
+    until(lambda: ready_count(conn, 1, "short") == 1, "the copies in short queues")
 
 
 def test_the_quota_ignores_messages_that_offline_sessions_drop(node):

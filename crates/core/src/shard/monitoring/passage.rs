@@ -19,6 +19,7 @@ use crate::shard::dead_letter::is_temporary;
 const SMALL_WILLS_MAX: u64 = 10_000;
 /// A device's state varies in length, so its retained message may grow by this much in a block.
 const REPLACEMENT_GROWTH_BYTES_MAX: u64 = 1024;
+const SHORT_TARGET_BYTES_MAX: u64 = 256 << 10;
 const SEARCHED_DESTINATIONS_MAX: usize = 200;
 
 /// Why a publish must wait.
@@ -35,6 +36,9 @@ pub struct PublishBlock {
     pub(crate) is_subtask: bool,
     /// Whether the message is routed to more than one queue.
     pub has_several_targets: bool,
+    /// Whether a link that stores more than it removes must wait, although it moves messages within
+    /// the virtual host.
+    pub stops_copies: bool,
     /// The backlog that uses the space, if there is a single one.
     cause: Option<BacklogId>,
     /// What the publishes of stalled workers may still add.
@@ -85,6 +89,18 @@ impl Shard {
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
         PublishBlock::stricter(self.block_of_bridge(id), block)
+    }
+
+    /// Whether copies in these targets would add to the cause of the block or, at its highest excess, to
+    /// another backlog. Short targets take them in any case, because their consumers may end the block.
+    pub(crate) fn stops_copies(&self, block: &PublishBlock, targets: &[QueueId]) -> bool {
+        let is_backlog = |id| {
+            let measurement = Measurement::of(&self.queues.by_id, id);
+            measurement.message_bytes > SHORT_TARGET_BYTES_MAX && !measurement.is_at_limit
+        };
+        targets.iter().any(|&id| {
+            block.cause == Some(BacklogId::Queue(id)) || (!block.has_exemptions() && is_backlog(id))
+        })
     }
 
     /// Records the block that the next incoming message of a bridge meets.
@@ -228,6 +244,7 @@ impl Shard {
             is_quota: true,
             is_subtask: false,
             has_several_targets: false,
+            stops_copies: false,
             exemption: quota.excess().exemption(),
             cause: None,
             remaining_bytes: quota.remaining_bytes(),
@@ -245,6 +262,7 @@ impl Shard {
             is_quota: false,
             is_subtask: false,
             has_several_targets: false,
+            stops_copies: false,
             exemption: excess.exemption(),
             cause: Some(block.cause),
             remaining_bytes: excess.remaining_bytes(),
@@ -263,6 +281,7 @@ impl Shard {
             is_quota: false,
             is_subtask: false,
             has_several_targets: false,
+            stops_copies: false,
             exemption: Exemption::Nobody,
             cause: None,
             remaining_bytes: 0,
@@ -314,6 +333,7 @@ impl Shard {
             is_quota: false,
             is_subtask: false,
             has_several_targets: false,
+            stops_copies: false,
             exemption,
             cause: None,
             remaining_bytes: 0,

@@ -262,6 +262,7 @@ impl Shard {
         self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
         block.has_several_targets = targets.queues().len() > 1;
+        block.stops_copies = self.stops_copies(&block, targets.queues());
         Some(block)
     }
 
