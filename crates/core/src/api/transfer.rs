@@ -58,6 +58,8 @@ pub enum DeadLetterError {
     Unroutable,
     /// The dead letter would return to its own queue at once.
     Cycle,
+    /// A target is a blocked backlog that takes no further dead letters.
+    Blocked,
     /// A target refuses the dead letter, or none is certain to keep it.
     Target(TransferError),
 }

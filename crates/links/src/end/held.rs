@@ -48,6 +48,9 @@ fn describe(error: DeadLetterError) -> &'static str {
         DeadLetterError::Cycle => {
             "the dead-letter exchange routes it back to its queue: set a dead-letter routing key"
         }
+        DeadLetterError::Blocked => {
+            "a dead-letter queue is blocked, because it is using up the space: consume from it"
+        }
         DeadLetterError::Target(TransferError::DiskFull) => "the disk is full: free some space",
         DeadLetterError::Target(error) if error.is_temporary() => {
             "a dead-letter queue is full: consume from it, or raise its limit"

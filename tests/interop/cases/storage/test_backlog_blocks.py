@@ -21,6 +21,7 @@ from mqtt_node import Node
 from support import stomp_clients
 from support.alert_receiver import listed
 from support.amqp1 import session_on
+from support.http_receiver import Receiver
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
@@ -662,6 +663,27 @@ def test_a_shovel_that_feeds_its_own_stream_waits_and_raises_no_alarm(node):
     assert "stream 'audit'" in until(lambda: link_errors(node), "the block")
     assert node.api().get("links")[0]["forwarded"] == 0
     assert settled_publish(node.amqp("q", confirms=True), 1, "", "q", b"other", PERSISTENT).name == "basic.ack"
+
+
+def test_an_http_shovel_keeps_a_refused_message_while_its_dead_letter_queue_is_blocked(node):
+    conn = node.amqp("dead", confirms=True)
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    conn.call(1, "queue.declare", queue="hook", durable=True, arguments=arguments)
+    leave_headroom(node, 64, 16)
+    with contextlib.closing(Receiver()) as receiver:
+        receiver.answer = lambda _: 400
+        shovel = {"src-uri": "amqp://", "src-queue": "hook", "dest-uri": receiver.url, "reconnect-delay": 0.1}
+        node.api().put("parameters/shovel/%2F/s", {"value": shovel})
+
+        def is_kept():
+            return "dead-letter queue is blocked" in (node.api().get("links")[0]["last_error"] or "")
+
+        while not is_kept():
+            assert node.watermarks()["alarms"] == []
+            assert settled_publish(conn, 1, "", "hook", BODY, PERSISTENT).name == "basic.ack"
+            until(lambda: is_kept() or node.api().get("queues/%2F/hook")["messages"] == 0, "the dead letter")
+        node.api().delete("queues/%2F/dead/contents")
+        until(lambda: ready_count(conn, 1, "dead") == 1, "the kept message")
 
 
 def test_a_shovel_into_many_queues_waits_at_the_highest_excess_of_the_quota(node):

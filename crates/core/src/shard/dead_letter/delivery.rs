@@ -73,6 +73,13 @@ impl Shard {
         if publish.targets.contains(&id) {
             return Err(DeadLetterError::Cycle);
         }
+        let adds_copies = publish.targets.len() > 1;
+        if publish.targets.iter().any(|&target| {
+            self.holds_back_forwarded(target)
+                || (adds_copies && self.quota_holds_back_copies(target))
+        }) {
+            return Err(DeadLetterError::Blocked);
+        }
         let requirements = TargetRequirements {
             is_durable,
             ..TargetRequirements::default()
