@@ -138,7 +138,8 @@ impl Batch {
     ) -> u64 {
         let mut bytes = self.row_bytes();
         let mut after = self.last;
-        let mut has_more = self.has_more;
+        // The batch may have been read long ago, while the previous one was being stored.
+        let mut has_more = true;
         while has_more && bytes < bytes_max {
             has_more = false;
             for entry in peek_entries(shard, backlog, after, bytes_max) {
