@@ -20,7 +20,7 @@ test('task 7: find an idle consumer, and tell it from a stuck one', async ({ pag
   const rows = page.getByRole('table', { name: 'consumers' }).locator('tbody tr');
   await expect(rows).toHaveText([
     /billing.*invoices.*stuck\s+Holds 20 messages, never acked/s,
-    /mailer.*mail.*idle\s+No messages to deliver/s,
+    /mailer.*mail.*idle\s+No recent deliveries/s,
   ]);
   expect(await clicks()).toBe(1);
   await expectAccessible(page);

@@ -51,6 +51,9 @@
         </Field>
       {/each}
     </div>
-    <p class="muted">At a limit, new ones are refused and existing ones stay. A limit of 0 refuses all.</p>
+    <p class="muted">
+      At a limit, new ones are refused and existing ones stay. A limit of 0 refuses all.
+      {#if kind === 'vhost'}At the limit on bytes, publishers wait, and no message is deleted.{/if}
+    </p>
   </Form>
 </Dialog>

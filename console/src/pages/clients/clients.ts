@@ -35,7 +35,7 @@ export const CONSUMER_TONES: Record<Consumer['state'], string> = {
 
 /** Why a consumer is in its state, unless it is active. */
 export function reasonOf({ state, ack_required, messages_unacknowledged, seconds_since_ack }: Consumer): string {
-  if (state === 'idle') return 'No messages to deliver';
+  if (state === 'idle') return 'No recent deliveries';
   if (state === 'standby') return 'Another consumer is active';
   if (state === 'rejecting') return 'Rejects every message';
   if (state === 'active') return '';
