@@ -414,6 +414,20 @@ def test_a_run_continues_after_its_end_is_deleted_beside_an_expired_document(nod
     until(lambda: spans() == [(at(2), at(11))], "the excursion")
 
 
+def test_a_deletion_beside_an_expired_document_joins_no_runs_across_a_late_reading(node):
+    own = start(node, max_documents=10)
+    values = dict(enumerate([4, 4, 10, 10, 10, -127])) | dict(enumerate([10, 10, 10, 4], 7)) | {6: 4}
+    send(own, [reading("a", at(minute), value) for minute, value in values.items()])
+    until(lambda: own.api().get("collections/%2F")[0]["count"] == 10)
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    send(own, [reading("b", at(minute), 10) for minute in range(6)])
+
+    def topics():
+        return [one["topic"] for one in own.api().get(f"{AT}/excursions")["excursions"]]
+
+    assert len(until(topics, "the other device's excursion")) == 1
+
+
 def test_a_deleted_reading_that_stays_in_a_coarse_rollup_ends_no_excursion(node):
     own = start(node, max_documents=30, quarter_hour_max_age_seconds=1800, hour_max_age_seconds=1800)
     values = [4] * 150 + [10] * 19 + [-127]

@@ -261,7 +261,11 @@ impl Tables<'_> {
         }
         let results = neighbours::are_consecutive(self, state, pairs)?;
         for ((successor, next), is_consecutive) in candidates.into_iter().zip(results) {
-            if is_consecutive {
+            // A late reading can lie between the runs, although it has arrived after both.
+            let has_late_reading = successor
+                .reading
+                .is_some_and(|found| next.supersedes(found) && found.id > next.id);
+            if is_consecutive && !has_late_reading {
                 successor.reading = Some(next);
                 successor.is_uncertain = false;
             }
