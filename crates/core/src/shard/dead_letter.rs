@@ -268,7 +268,8 @@ impl Shard {
                 *target != id
                     && (holds_back(*target) || (is_copied && self.quota_holds_back_copies(*target)))
             });
-            if !blocked.is_empty() {
+            if let Some(&target) = blocked.first() {
+                self.record_waiting_dead_letter(id, target);
                 return DeadLetterResult::Refused(blocked);
             }
         }

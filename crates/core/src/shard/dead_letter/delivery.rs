@@ -74,10 +74,12 @@ impl Shard {
             return Err(DeadLetterError::Cycle);
         }
         let adds_copies = publish.targets.len() > 1;
-        if publish.targets.iter().any(|&target| {
+        let blocked = publish.targets.iter().copied().find(|&target| {
             self.holds_back_forwarded(target)
                 || (adds_copies && self.quota_holds_back_copies(target))
-        }) {
+        });
+        if let Some(target) = blocked {
+            self.record_waiting_dead_letter(id, target);
             return Err(DeadLetterError::Blocked);
         }
         let requirements = TargetRequirements {

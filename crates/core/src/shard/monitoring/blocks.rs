@@ -83,6 +83,8 @@ pub(super) struct TrackedBacklog {
     pub(super) is_one_of_many: bool,
     /// The bytes of dead letters that it has passed to blocked backlogs.
     pub(super) forwarded_bytes: u64,
+    /// The backlog for which its dead letters have waited, as long as that one is blocked.
+    pub(super) awaited: Option<BacklogId>,
     pub(super) collection: Option<Box<CollectionShare>>,
     pub(super) pinned: Option<Box<Pinned>>,
 }
@@ -139,6 +141,7 @@ impl TrackedBacklog {
             is_new: false,
             is_one_of_many: false,
             forwarded_bytes: 0,
+            awaited: None,
             collection: None,
             pinned: None,
         }
@@ -242,6 +245,12 @@ impl Blocks {
 
     pub(super) fn block_of_mut(&mut self, id: BacklogId) -> Option<&mut Block> {
         self.tracked.get_mut(&id)?.block.as_deref_mut()
+    }
+
+    /// Returns the blocked backlog that must shrink before the dead letters of this one can leave.
+    pub(super) fn awaited_by(&self, id: BacklogId) -> Option<BacklogId> {
+        let awaited = self.tracked.get(&id)?.awaited?;
+        self.block_of(awaited).is_some().then_some(awaited)
     }
 
     /// Returns the backlog whose block applies to a message of `bytes` for a queue.

@@ -1,10 +1,11 @@
 //! Limits the *excess* of a blocked backlog or virtual host: its growth since the block began.
 //!
 //! Some publishes pass a block, because holding them could keep a backlog from shrinking. The larger
-//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], only a small *reserve*
-//! does. It is for the backlog's consumers, because dead letters and due messages can use up the rest.
+//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], only small *reserves*
+//! do. They are for the backlog's workers, because dead letters and due messages can use up the rest.
 
 use super::pressure::Stage;
+use super::stall::StallLimit;
 
 pub(super) const EXCESS_BYTES_MAX: u64 = 48 << 20;
 const ALLOWANCE_BYTES_MAX: u64 = EXCESS_BYTES_MAX / 3;
@@ -75,8 +76,20 @@ impl Excess {
         (self.allowance_bytes / 4).min(RESERVE_BYTES_MAX)
     }
 
-    /// Returns what dead letters and the publishes of stalled workers may still add.
+    /// Returns what dead letters may still add.
     pub(super) fn remaining_bytes(self) -> u64 {
         (2 * self.allowance_bytes).saturating_sub(self.bytes)
+    }
+
+    pub(super) fn stall_limit(self) -> StallLimit {
+        StallLimit {
+            remaining_bytes: self.remaining_bytes(),
+            guaranteed_bytes: self.allowance_bytes,
+        }
+    }
+
+    /// Whether it is an allowance beyond its highest limit, as links that add copies can make it.
+    pub(super) fn is_overrun(self) -> bool {
+        self.bytes >= self.bytes_max + self.allowance_bytes
     }
 }

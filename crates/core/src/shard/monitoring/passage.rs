@@ -6,11 +6,11 @@ use menzil_model::{ConnectionId, QueueId};
 use super::backlog::{
     BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, is_nearly_full,
 };
-use super::blocks::{BlockReason, block_reason, dead_letter_route};
+use super::blocks::{BlockReason, TrackedBacklog, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
-use super::stall::StallCredit;
+use super::stall::{StallCredit, StallLimit};
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
 use crate::shard::dead_letter::is_temporary;
@@ -41,8 +41,12 @@ pub struct PublishBlock {
     pub stops_copies: bool,
     /// The backlog that uses the space, if there is a single one.
     cause: Option<BacklogId>,
-    /// What the publishes of stalled workers may still add.
-    remaining_bytes: u64,
+    /// The blocked backlog for which the dead letters of this one wait. Its workers may have to publish
+    /// here before either can shrink.
+    awaited: Option<BacklogId>,
+    stall_limit: StallLimit,
+    /// Whether the excess is far beyond its highest limit.
+    is_overrun: bool,
     /// What its own consumers may publish once the excess has reached its limit.
     reserve_bytes: u64,
 }
@@ -61,7 +65,7 @@ impl PublishBlock {
 
     /// Whether consuming from this queue helps to end the block.
     pub(crate) fn is_caused_by(&self, queue: QueueId) -> bool {
-        self.is_quota || self.cause == Some(BacklogId::Queue(queue))
+        self.is_quota || [self.cause, self.awaited].contains(&Some(BacklogId::Queue(queue)))
     }
 
     /// Returns the block that lets fewer publishes pass. Of two that can be passed, that of a backlog
@@ -74,7 +78,8 @@ impl PublishBlock {
                 can_be_passed,
                 block.is_quota,
                 exemption,
-                block.remaining_bytes > 0,
+                block.stall_limit.remaining_bytes > 0,
+                block.stall_limit.guaranteed_bytes > 0,
             )
         })
     }
@@ -92,15 +97,18 @@ impl Shard {
     }
 
     /// Whether copies in these targets would add to the cause of the block or, at its highest excess, to
-    /// another backlog. Short targets take them in any case, because their consumers may end the block.
+    /// another backlog. Short targets take them a little longer, because their consumers may end the block,
+    /// but may also pass them on.
     pub(crate) fn stops_copies(&self, block: &PublishBlock, targets: &[QueueId]) -> bool {
         let is_backlog = |id| {
             let measurement = Measurement::of(&self.queues.by_id, id);
             measurement.message_bytes > SHORT_TARGET_BYTES_MAX && !measurement.is_at_limit
         };
-        targets.iter().any(|&id| {
-            block.cause == Some(BacklogId::Queue(id)) || (!block.has_exemptions() && is_backlog(id))
-        })
+        block.is_overrun
+            || targets.iter().any(|&id| {
+                block.cause == Some(BacklogId::Queue(id))
+                    || (!block.has_exemptions() && is_backlog(id))
+            })
     }
 
     /// Records the block that the next incoming message of a bridge meets.
@@ -128,7 +136,8 @@ impl Shard {
         } else {
             Exemption::Draining
         };
-        block.remaining_bytes = 0;
+        block.awaited = None;
+        block.stall_limit = StallLimit::default();
         block.reserve_bytes = 0;
         let is_in_last_quarter = session.would_exceed_length_limit(
             session.index.ready_count() / 3,
@@ -232,8 +241,13 @@ impl Shard {
     /// Returns the block that a retained message meets if it replaces one of `old_bytes`.
     pub(crate) fn block_of_replacement(&self, old_bytes: u64, bytes: u64) -> Option<PublishBlock> {
         let growth = bytes.saturating_sub(old_bytes);
-        self.block_of_retained()
-            .filter(|block| growth > block.remaining_bytes.min(REPLACEMENT_GROWTH_BYTES_MAX))
+        self.block_of_retained().filter(|block| {
+            growth
+                > block
+                    .stall_limit
+                    .remaining_bytes
+                    .min(REPLACEMENT_GROWTH_BYTES_MAX)
+        })
     }
 
     pub(crate) fn block_of_quota(&self) -> Option<PublishBlock> {
@@ -247,7 +261,9 @@ impl Shard {
             stops_copies: false,
             exemption: quota.excess().exemption(),
             cause: None,
-            remaining_bytes: quota.remaining_bytes(),
+            awaited: None,
+            stall_limit: quota.stall_limit(),
+            is_overrun: quota.excess().is_overrun(),
             reserve_bytes: quota.excess().reserve_bytes(),
         })
     }
@@ -265,7 +281,9 @@ impl Shard {
             stops_copies: false,
             exemption: excess.exemption(),
             cause: Some(block.cause),
-            remaining_bytes: excess.remaining_bytes(),
+            awaited: blocks.awaited_by(id).filter(|other| *other != block.cause),
+            stall_limit: excess.stall_limit(),
+            is_overrun: excess.is_overrun(),
             reserve_bytes: excess.reserve_bytes(),
         })
     }
@@ -284,7 +302,9 @@ impl Shard {
             stops_copies: false,
             exemption: Exemption::Nobody,
             cause: None,
-            remaining_bytes: 0,
+            awaited: None,
+            stall_limit: StallLimit::default(),
+            is_overrun: false,
             reserve_bytes: 0,
         }
     }
@@ -336,7 +356,9 @@ impl Shard {
             stops_copies: false,
             exemption,
             cause: None,
-            remaining_bytes: 0,
+            awaited: None,
+            stall_limit: StallLimit::default(),
+            is_overrun: false,
             reserve_bytes: 0,
         })
     }
@@ -358,6 +380,17 @@ impl Shard {
             && blocks
                 .own_excess(BacklogId::Queue(target))
                 .is_some_and(|excess| excess.exemption() == Exemption::Nobody)
+    }
+
+    /// Records that a dead letter of `source` waits for `target`.
+    pub(crate) fn record_waiting_dead_letter(&mut self, source: QueueId, target: QueueId) {
+        let tracked = self
+            .monitoring
+            .blocks
+            .tracked
+            .entry(BacklogId::Queue(source))
+            .or_insert_with(|| TrackedBacklog::new(&Measurement::of(&self.queues.by_id, source)));
+        tracked.awaited = Some(BacklogId::Queue(target));
     }
 
     fn has_used_up_excess(&self, id: QueueId) -> bool {
@@ -437,22 +470,35 @@ impl Shard {
                 .is_some_and(|cause| cause.growth.is_drained)
     }
 
-    /// Returns whether a publish may pass because the cause of its block has stalled. `bytes` is
-    /// `None` for the rest of a message.
+    /// Returns whether a publish may pass because the cause of its block has stalled, or the backlog
+    /// for which that one waits. `bytes` is `None` for the rest of a message.
     pub(crate) fn try_use_stall_credit(
         &mut self,
         connection: ConnectionId,
         block: &PublishBlock,
         bytes: Option<u64>,
     ) -> bool {
-        let charged_bytes = bytes.unwrap_or_default();
-        if charged_bytes >= block.remaining_bytes {
+        let awaited = block.awaited.and_then(|id| self.block_of_backlog(id));
+        awaited.is_some_and(|other| self.try_use_credit_of(connection, &other, bytes))
+            || self.try_use_credit_of(connection, block, bytes)
+    }
+
+    fn try_use_credit_of(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: Option<u64>,
+    ) -> bool {
+        let Some(credit) = self.credit_of(block) else {
             return false;
+        };
+        let remaining_bytes = credit.remaining_bytes(block.stall_limit);
+        match bytes {
+            Some(bytes) => bytes < remaining_bytes && credit.try_use(connection, bytes),
+            None if credit.is_held_by(connection) => remaining_bytes > 0,
+            // A commit is not charged, so only the excess itself can limit those.
+            None => block.stall_limit.remaining_bytes > 0 && credit.try_use(connection, 0),
         }
-        self.credit_of(block).is_some_and(|credit| {
-            (bytes.is_none() && credit.is_held_by(connection))
-                || credit.try_use(connection, charged_bytes)
-        })
     }
 
     /// Returns whether the block's reserve has room for a message of `bytes`, and deducts it if so.

@@ -7,7 +7,7 @@ use menzil_model::Map;
 
 use super::backlog::{BacklogId, Measurement};
 use super::excess::Excess;
-use super::stall::StallCredit;
+use super::stall::{StallCredit, StallLimit};
 use super::work::WorkQueues;
 
 /// Publishes are observed once fewer bytes than this are left.
@@ -60,12 +60,17 @@ impl Quota {
         Excess::of_quota(self.used_bytes.saturating_sub(self.used_bytes_min))
     }
 
-    /// Returns what the publishes of stalled workers may still add: at most a tenth of the limit.
-    pub(super) fn remaining_bytes(&self) -> u64 {
+    /// Scales what the publishes of stalled workers may add to a tenth of the limit.
+    pub(super) fn stall_limit(&self) -> StallLimit {
         let excess = self.excess();
-        (self.bytes_max / 10)
-            .saturating_sub(excess.bytes)
-            .min(excess.remaining_bytes())
+        let unscaled = excess.stall_limit();
+        let bytes_max = self.bytes_max / 10;
+        StallLimit {
+            remaining_bytes: unscaled
+                .remaining_bytes
+                .min(bytes_max.saturating_sub(excess.bytes)),
+            guaranteed_bytes: unscaled.guaranteed_bytes.min(bytes_max / 2),
+        }
     }
 
     /// Counts a backlog's current size, and `added_bytes` that it is about to receive.

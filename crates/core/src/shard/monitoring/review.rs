@@ -270,9 +270,11 @@ impl Shard {
         };
         let feeds_blocked_backlog = self.feeds_blocked_backlog(id);
         let blocks = &mut self.monitoring.blocks;
+        let awaited = blocks.awaited_by(id);
         let Some(tracked) = blocks.tracked.get_mut(&id) else {
             return;
         };
+        tracked.awaited = awaited;
         tracked.update(measurement, blocks.database_bytes);
         tracked.growth.count_review();
         if blocks.blocked_count == 0 {
@@ -335,7 +337,7 @@ impl Shard {
             let should_retry =
                 block
                     .credit
-                    .review(work, measurement.message_bytes, excess.remaining_bytes());
+                    .review(work, measurement.message_bytes, excess.stall_limit());
             blocks.ended_count += u64::from(should_retry);
         }
     }
@@ -509,9 +511,9 @@ impl Shard {
             let was_reached = quota.is_reached;
             quota.set_used_bytes(*sum_bytes);
             let should_retry = if quota.is_reached {
-                let remaining_bytes = quota.remaining_bytes();
+                let limit = quota.stall_limit();
                 let work = quota.work.finish_scan();
-                quota.credit.review(work, *sum_bytes, remaining_bytes)
+                quota.credit.review(work, *sum_bytes, limit)
             } else {
                 was_reached
             };

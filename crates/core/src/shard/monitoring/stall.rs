@@ -27,6 +27,15 @@ const CREDIT_BYTES_MAX: u64 = 1 << 20;
 const BURST_BYTES_MAX: u64 = 32 << 20;
 const CONNECTIONS_MAX: usize = 1024;
 
+/// What the publishes of stalled workers may add to a backlog or a virtual host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StallLimit {
+    /// What is left of the excess that they share with dead letters and with consuming connections.
+    pub(super) remaining_bytes: u64,
+    /// What they may add in any case, because those others can use up the rest.
+    pub(super) guaranteed_bytes: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StallCredit {
     /// The turn that has published last is at the end.
@@ -44,6 +53,8 @@ pub(super) struct StallCredit {
     /// What the backlog's consumers have published after its excess had reached the limit, less what
     /// has left it since.
     pub(super) used_reserve_bytes: u64,
+    /// The same for the publishes that have used this credit.
+    added_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -61,10 +72,20 @@ struct Turn {
 impl StallCredit {
     /// Returns whether the connection may publish `bytes`, and deducts them if so.
     pub(super) fn try_use(&mut self, connection: ConnectionId, bytes: u64) -> bool {
-        self.shared
+        let is_allowed = self
+            .shared
             .as_mut()
             .is_some_and(|shared| shared.try_use(connection, bytes))
-            || self.try_use_turn(connection, bytes)
+            || self.try_use_turn(connection, bytes);
+        if is_allowed {
+            self.added_bytes += bytes;
+        }
+        is_allowed
+    }
+
+    pub(super) fn remaining_bytes(&self, limit: StallLimit) -> u64 {
+        let own_bytes = limit.guaranteed_bytes.saturating_sub(self.added_bytes);
+        limit.remaining_bytes.max(own_bytes)
     }
 
     fn try_use_turn(&mut self, connection: ConnectionId, bytes: u64) -> bool {
@@ -118,9 +139,11 @@ impl StallCredit {
         self.turns.iter().any(|turn| turn.holder == connection)
     }
 
-    /// Renews the credit of a backlog that has `bytes`, and may grow by `remaining_bytes`. Returns
-    /// whether a waiting publisher should try again.
-    pub(super) fn review(&mut self, work: Work, bytes: u64, remaining_bytes: u64) -> bool {
+    /// Renews the credit of a backlog that has `bytes`. Returns whether a waiting publisher should try
+    /// again.
+    pub(super) fn review(&mut self, work: Work, bytes: u64, limit: StallLimit) -> bool {
+        let has_returned = self.deduct_freed(work.freed_bytes);
+        let remaining_bytes = self.remaining_bytes(limit);
         self.stalled_reviews = match work.freed_bytes {
             0 => work.unacknowledged_reviews.min(self.stalled_reviews + 1),
             _ => 0,
@@ -132,9 +155,17 @@ impl StallCredit {
             .shared
             .as_mut()
             .is_some_and(|shared| shared.review(bytes, remaining_bytes));
-        let returned_bytes = self.used_reserve_bytes.min(work.freed_bytes);
-        self.used_reserve_bytes -= returned_bytes;
-        self.review_turns(work, remaining_bytes) || has_more || returned_bytes > 0
+        self.review_turns(work, remaining_bytes) || has_more || has_returned
+    }
+
+    /// Counts each freed byte only once, so that the backlog cannot grow without a limit. Returns
+    /// whether any were deducted.
+    fn deduct_freed(&mut self, freed_bytes: u64) -> bool {
+        let reserve_bytes = self.used_reserve_bytes.min(freed_bytes);
+        let added_bytes = self.added_bytes.min(freed_bytes - reserve_bytes);
+        self.used_reserve_bytes -= reserve_bytes;
+        self.added_bytes -= added_bytes;
+        reserve_bytes + added_bytes > 0
     }
 
     fn review_turns(&mut self, work: Work, remaining_bytes: u64) -> bool {

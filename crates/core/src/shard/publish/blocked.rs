@@ -187,10 +187,20 @@ impl Shard {
         if let Some(client) = self.streams.clients.get(&connection) {
             return !client.subscriptions.is_empty() && block.exemption <= Exemption::Acknowledging;
         }
+        self.try_exempt(connection, block, bytes)
+            || self.try_use_stall_credit(connection, block, bytes)
+    }
+
+    /// Returns whether the publish passes because it comes from a consumer or from its running task.
+    fn try_exempt(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: Option<u64>,
+    ) -> bool {
         if block.has_exemptions() {
             return self.try_exempt_consumer(connection, block, u8::from(bytes.is_some()))
-                || (block.is_subtask && self.exempts_subtask(block))
-                || self.try_use_stall_credit(connection, block, bytes);
+                || (block.is_subtask && self.exempts_subtask(block));
         }
         let mut relaxed = block.clone();
         relaxed.exemption = Exemption::Draining;

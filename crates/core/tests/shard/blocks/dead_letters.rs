@@ -1,9 +1,11 @@
 //! How dead letters and delayed messages meet a blocked backlog.
 
 use menzil_core::{Body, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request};
-use menzil_model::{DeliveryTag, Properties, Table, Value};
+use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 
-use super::{KIB, LOW_DISK, blocked, feed, may_publish, may_publish_bytes, review, world_with};
+use super::{
+    KIB, LOW_DISK, blocked, feed, may_publish, may_publish_bytes, review, take, world_with,
+};
 use crate::delays::delayed;
 use crate::support::{World, arguments, key, name};
 
@@ -60,6 +62,72 @@ fn a_consumer_can_publish_after_dead_letters_have_used_up_the_excess() {
     world.ack(key(1, 1), 1);
     review(&mut world);
     assert!(may_publish(&mut world, connection, "work"));
+}
+
+/// Lets a flood and a worker of `dead` publish to `source`, both on connections that do not consume.
+/// Checks that the worker finishes, and that the flood gets at most half as much.
+fn assert_worker_repairs_dead_letters(world: &mut World) {
+    let flood = ConnectionId(8);
+    let worker = ConnectionId(9);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "dead", "worker");
+    let mut flooded_count = 0;
+    let mut repaired_count = 0;
+    for _ in 0..100 {
+        review(world);
+        while may_publish(world, flood, "source") {
+            feed(world, "source", 1);
+            flooded_count += 1;
+        }
+        if repaired_count < 20 && may_publish(world, worker, "source") {
+            feed(world, "source", 1);
+            take(world, "dead", 1);
+            repaired_count += 1;
+        }
+    }
+    assert_eq!(repaired_count, 20);
+    assert!(flooded_count <= 10, "{flooded_count}");
+}
+
+#[test]
+fn a_second_connection_can_publish_after_dead_letters_have_used_up_the_excess() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 200);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    assert_worker_repairs_dead_letters(&mut world);
+}
+
+#[test]
+fn the_worker_of_a_dead_letter_queue_can_publish_to_a_source_that_waits_for_it() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-message-ttl", Value::I32(1000))]);
+    feed(&mut world, "dead", 200);
+    feed(&mut world, "source", 200);
+    world.tick(2000);
+    let causes = review(&mut world).largest;
+    assert_eq!(causes.len(), 2);
+    assert!(causes.iter().all(|one| one.cause == one.backlog));
+    assert_worker_repairs_dead_letters(&mut world);
+}
+
+#[test]
+fn failed_turns_add_at_most_one_allowance_to_a_used_up_excess() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 200);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "dead", "worker");
+    let mut passed_count = 0;
+    for _ in 0..1000 {
+        review(&mut world);
+        let floods = (10..110).map(ConnectionId);
+        passed_count += floods
+            .filter(|&flood| may_publish(&mut world, flood, "source"))
+            .count();
+    }
+    // The two blocked queues have an allowance of 1 MiB each.
+    assert_eq!(passed_count, 15);
 }
 
 #[test]

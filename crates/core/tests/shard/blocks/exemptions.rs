@@ -1,6 +1,6 @@
 //! Which publishes of consumers and workers pass a block, and how they are throttled.
 
-use menzil_core::{Pressure, Request, Stage};
+use menzil_core::{Body, Pressure, PublishRef, Request, Stage};
 use menzil_model::{ConnectionId, Value};
 
 use super::{
@@ -138,6 +138,30 @@ fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
         assert_eq!(flooded_count, 1, "{quota:?}");
         assert!(finished_count > 200, "{quota:?}: {finished_count}");
     }
+}
+
+#[test]
+fn copies_for_a_short_queue_stop_one_allowance_beyond_the_highest_excess() {
+    let mut world = world_with(&["short", "backlog"], Pressure::default());
+    world.shard.set_quota(Some(1 << 20));
+    feed(&mut world, "backlog", 16);
+    review(&mut world);
+    let publish = PublishRef {
+        exchange: b"",
+        routing_key: b"short",
+        mandatory: false,
+        properties: &[0, 0],
+        body: Body::Whole(&[]),
+    };
+    let stopping_excess_mib = (1..100).find(|_| {
+        feed(&mut world, "backlog", 16);
+        let connection = key(1, 1).connection;
+        let block = world
+            .shard
+            .find_publish_block(connection, (&publish).into());
+        block.unwrap().stops_copies
+    });
+    assert_eq!(stopping_excess_mib, Some(64));
 }
 
 #[test]
