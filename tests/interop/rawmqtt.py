@@ -91,7 +91,8 @@ class Client:
         self.level = level
         self.sock = sock or socket.create_connection((host, port), PATIENCE_SECONDS)
         self.sock.settimeout(PATIENCE_SECONDS)
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if not isinstance(self.sock, socket.socket) or self.sock.family != socket.AF_UNIX:
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer = b""
         self.aside = []
         self.packets = 0

@@ -4,7 +4,9 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use menzil_base::config::Listener;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+use crate::unix_socket::UnixSocket;
 
 /// How many connections may wait to be accepted. It is large because many devices may reconnect at
 /// once. The kernel lowers it to `net.core.somaxconn`.
@@ -15,11 +17,41 @@ const DEFAULT_BACKLOG: u32 = 128;
 pub(crate) struct BoundListener {
     pub(crate) listener: Listener,
     /// The bound sockets. There are none if the listener is off.
-    pub(crate) sockets: Vec<TcpListener>,
+    pub(crate) sockets: Vec<Socket>,
+}
+
+pub(crate) enum Socket {
+    Tcp(TcpListener),
+    Unix(UnixSocket),
+}
+
+impl Socket {
+    pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Tcp(socket) => socket.accept().await,
+            Self::Unix(socket) => socket.accept().await,
+        }
+    }
 }
 
 /// Binds each address of the listener. Returns no socket if the listener is off.
-pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String> {
+pub(crate) async fn bind(listener: &Listener) -> Result<Vec<Socket>, String> {
+    let Some(path) = listener.address.socket_path() else {
+        let sockets = bind_tcp(listener).await?;
+        return Ok(sockets.into_iter().map(Socket::Tcp).collect());
+    };
+    let socket = UnixSocket::bind(path).await.map_err(|error| {
+        format!(
+            "cannot listen on {}: {error}; choose an unused path in a directory that the server may \
+             write to, with {}",
+            path.display(),
+            listener.address_option()
+        )
+    })?;
+    Ok(vec![Socket::Unix(socket)])
+}
+
+pub(crate) async fn bind_tcp(listener: &Listener) -> Result<Vec<TcpListener>, String> {
     let mut sockets = Vec::new();
     for address in listener.address.each() {
         let bound = bind_address(address)
@@ -34,10 +66,14 @@ pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String
     Ok(sockets)
 }
 
-pub(crate) fn addresses(sockets: &[TcpListener]) -> Vec<SocketAddr> {
+/// Returns the addresses of the TCP sockets.
+pub(crate) fn addresses(sockets: &[Socket]) -> Vec<SocketAddr> {
     sockets
         .iter()
-        .filter_map(|socket| socket.local_addr().ok())
+        .filter_map(|socket| match socket {
+            Socket::Tcp(socket) => socket.local_addr().ok(),
+            Socket::Unix(_) => None,
+        })
         .collect()
 }
 

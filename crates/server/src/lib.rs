@@ -19,6 +19,7 @@ mod serving;
 mod signals;
 mod standby;
 mod trial;
+mod unix_socket;
 
 pub use menzil_admin::http::stats_socket;
 pub use menzil_admin::salvage::{Salvaged, salvage};

@@ -16,7 +16,9 @@ use menzil_node::driver::{Endpoint, Node};
 use menzil_protocols::preamble::Preamble;
 use menzil_protocols::{Incoming, Service};
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
+
+use crate::bind::Socket;
 
 /// The open files that are reserved for journal segments and the server's own sockets.
 pub(crate) const RESERVED_FILES: u64 = 128;
@@ -37,7 +39,7 @@ pub(crate) struct Acceptor {
 
 impl Acceptor {
     /// Accepts connections until the server stops.
-    pub(crate) async fn run(self: Arc<Self>, socket: TcpListener) {
+    pub(crate) async fn run(self: Arc<Self>, socket: Socket) {
         let mut stopping = self.node.stopping.subscribe();
         loop {
             let accepted = tokio::select! {
@@ -45,7 +47,7 @@ impl Acceptor {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             };
             match accepted {
-                Ok((stream, peer)) => self.prepare(stream, peer),
+                Ok((stream, peer)) => self.prepare(&socket, stream, peer),
                 // A reset before the accept is normal.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
@@ -59,12 +61,14 @@ impl Acceptor {
     }
 
     /// Sets up an accepted socket and runs its preamble, before it is dispatched.
-    fn prepare(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
+    fn prepare(self: &Arc<Self>, socket: &Socket, stream: TcpStream, peer: SocketAddr) {
         if self.takes_reserved_file(&stream) {
             return self.count_refusal();
         }
         // Output is already batched, so Nagle's algorithm would only delay it.
-        if let Err(error) = stream.set_nodelay(true) {
+        if let Socket::Tcp(_) = socket
+            && let Err(error) = stream.set_nodelay(true)
+        {
             log::debug(
                 "connection lost right after accept",
                 &[("peer", &peer), ("why", &error)],

@@ -39,7 +39,11 @@ impl Listeners {
             match bind(listener).await {
                 Ok(new_sockets) => *sockets = new_sockets,
                 Err(reason) if is_optional(listener) => {
-                    log::warn("starting without the stream listener", &[("why", &reason)]);
+                    let name = &listener.name;
+                    log::warn(
+                        &format!("starting without the {name} listener"),
+                        &[("why", &reason)],
+                    );
                 }
                 Err(reason) => return Err(reason),
             }
@@ -98,8 +102,10 @@ fn bind_order(protocol: Protocol) -> u8 {
 ///
 /// This applies to the stream listener at its default address, which is `0.0.0.0:5552` in the
 /// container image. Earlier versions did not use that port, so an upgraded server must start even
-/// if another program uses it.
+/// if another program uses it. They also ignored the Unix sockets of a `mosquitto.conf`.
 pub(crate) fn is_optional(listener: &Listener) -> bool {
     let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
-    listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
+    let is_default_stream =
+        listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str());
+    is_default_stream || listener.address.socket_path().is_some()
 }

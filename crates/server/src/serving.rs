@@ -10,10 +10,9 @@ use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::{Endpoint, Node};
 use menzil_protocols::preamble::Preamble;
 use menzil_protocols::{Service, serve_tunnels, service_for};
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::bind::{BoundListener, addresses, bind};
+use crate::bind::{BoundListener, Socket, addresses, bind};
 use crate::listener::{Acceptor, may_use_mqtt_on_http};
 
 pub(crate) struct Serving {
@@ -126,7 +125,7 @@ impl Serving {
 }
 
 impl Served {
-    fn open(&mut self, admin: &http::Admin, api: &axum::Router, sockets: Vec<TcpListener>) {
+    fn open(&mut self, admin: &http::Admin, api: &axum::Router, sockets: Vec<Socket>) {
         if sockets.is_empty() {
             return;
         }
@@ -150,7 +149,10 @@ impl Served {
                 is_tls: self.listener.is_tls,
                 address,
             });
-            self.log("listening", address);
+            self.log("listening", &address.to_string());
+        }
+        if let Some(path) = self.listener.address.socket_path() {
+            self.log("listening", &path.to_string_lossy());
         }
         let acceptor = Arc::new(Acceptor {
             node: Arc::clone(node),
@@ -177,11 +179,11 @@ impl Served {
                 .lock()
                 .retain(|endpoint| endpoint.address != address);
             close_connections(node, address, |_| true);
-            self.log("stopped listening", address);
+            self.log("stopped listening", &address.to_string());
         }
     }
 
-    fn log(&self, message: &str, address: SocketAddr) {
+    fn log(&self, message: &str, address: &str) {
         let protocol = self.listener.protocol.names().log;
         let is_tls = self.listener.is_tls;
         log::info(

@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::bind::bind;
+use crate::bind::bind_tcp;
 use crate::error::StartErrorKind;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
@@ -109,7 +109,7 @@ fn is_served_by_standby(listener: &Listener, settings: &Settings) -> bool {
 async fn bind_all(listeners: &[Listener]) -> Result<Vec<TcpListener>, String> {
     let mut sockets = Vec::new();
     for listener in listeners {
-        sockets.extend(bind(listener).await?);
+        sockets.extend(bind_tcp(listener).await?);
     }
     Ok(sockets)
 }
@@ -164,7 +164,7 @@ async fn wait_for_promotion(
 /// bind a port exits.
 async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
     for listener in listeners.iter().filter(|listener| !is_optional(listener)) {
-        bind(listener).await.map_err(|reason| {
+        bind_tcp(listener).await.map_err(|reason| {
             format!("{reason}. If the original server still runs on this machine, stop it instead")
         })?;
     }

@@ -130,7 +130,7 @@ fn listener_from_table(common: &Settings, name: &str, table: &Table) -> Result<L
         name: name.to_owned(),
         scope: scope.unwrap_or_default().to_owned(),
         mount_point: text("mount_point").to_owned(),
-        address: text("address").parse()?,
+        address: Address::parse_with_socket_path(text("address"))?,
         protocol: if text("transport") == "websocket" {
             Protocol::MqttWs
         } else {
@@ -172,7 +172,7 @@ fn overridden_setting(key: &str) -> Option<String> {
 /// key.
 pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
-        "address" => Ok(Rule::Listener),
+        "address" => Ok(Rule::MqttListener),
         "tls" => Ok(Rule::Boolean),
         "mount_point" => Ok(Rule::PacketText),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),

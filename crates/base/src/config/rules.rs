@@ -33,6 +33,8 @@ pub(super) enum Rule {
     OneOf(&'static [&'static str]),
     /// A listener's addresses, or `off`.
     Listener,
+    /// Like `Listener`, or the path of a Unix socket.
+    MqttListener,
     /// A password hash.
     Hash,
     /// A user's stored SCRAM keys.
@@ -98,6 +100,9 @@ impl Rule {
             (Self::Listener, Value::String(text)) => {
                 text.parse::<Address>().map(drop).or_else(|_| invalid())
             }
+            (Self::MqttListener, Value::String(text)) => Address::parse_with_socket_path(text)
+                .map(drop)
+                .or_else(|_| invalid()),
             (Self::Hash, Value::String(text)) => PasswordHash::try_from(text.clone())
                 .map(drop)
                 .map_err(|error| format!("{key}: {error}")),
@@ -174,6 +179,9 @@ impl fmt::Display for Rule {
             Self::Table => f.write_str("a table: its name in brackets, and its keys below"),
             Self::Filter => f.write_str("a topic filter in quotes"),
             Self::SubAckCode => f.write_str("0x80, 0x83, 0x87 or 0x8F"),
+            Self::MqttListener => f.write_str(
+                "HOST:PORT, such as \"127.0.0.1:1884\", a socket such as \"unix:/run/mqtt.sock\", or \"off\"",
+            ),
             Self::Listeners => f.write_str("a table for each listener, [mqtt_listeners.NAME]"),
             Self::Rules(setting) => write!(f, "a table for each rule, [[{setting}]]"),
             Self::Hash | Self::Scram => {

@@ -2,6 +2,7 @@
 //! modes.
 
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,7 @@ pub(super) fn parse_boolean(text: &str) -> Option<bool> {
 }
 
 /// A listener's addresses, separated by commas, or `off`. The host `*` is every address, and `*6`
-/// every IPv6 address.
+/// every IPv6 address. A table in `mqtt_listeners` can instead have one `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(Option<String>);
@@ -32,6 +33,21 @@ impl Address {
         Self(Some(address.to_owned()))
     }
 
+    /// The path of an address `unix:PATH`. It has a slash, unlike the port of a host named `unix`.
+    pub fn socket_path(&self) -> Option<&Path> {
+        let path = self.0.as_deref()?.strip_prefix("unix:")?;
+        path.contains('/').then(|| Path::new(path))
+    }
+
+    /// Parses the address of a table in `mqtt_listeners`.
+    pub(super) fn parse_with_socket_path(text: &str) -> Result<Self, String> {
+        let address = Self::on(text);
+        match address.socket_path() {
+            Some(_) => Ok(address),
+            None => text.parse(),
+        }
+    }
+
     /// The first `HOST:PORT`, or `None` where the listener is off.
     pub fn host_and_port(&self) -> Option<&str> {
         self.each().next()
@@ -41,6 +57,7 @@ impl Address {
     pub fn each(&self) -> impl Iterator<Item = &str> {
         self.0
             .iter()
+            .filter(|_| self.socket_path().is_none())
             .flat_map(|list| list.split(','))
             .map(str::trim)
     }

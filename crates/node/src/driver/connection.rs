@@ -13,7 +13,7 @@ mod closing;
 mod flush;
 mod resumption;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -300,15 +300,14 @@ impl ConnectionHandle {
         &self.writer
     }
 
-    /// The address that the client connected to.
+    /// The address that the client connected to. A Unix socket has the loopback address with port 0.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
-        match &self.tunnel_origin {
-            Some(origin) => Ok(origin.local_address),
-            None => self
-                .socket()
-                .ok_or(std::io::ErrorKind::NotConnected)?
-                .local_addr(),
+        if let Some(origin) = &self.tunnel_origin {
+            return Ok(origin.local_address);
         }
+        let socket = self.socket().ok_or(std::io::ErrorKind::NotConnected)?;
+        let address = SocketAddr::try_from(rustix::net::getsockname(socket)?);
+        Ok(address.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
     }
 
     /// The result of the client's TLS handshake.

@@ -7,6 +7,8 @@ import os
 import re
 import signal
 import socket
+import tempfile
+from pathlib import Path
 
 import rawmqtt
 from support.polling import until
@@ -100,3 +102,27 @@ def test_each_websocket_origin_is_admitted(here):
 
     with here.server("--config", "mosquitto.conf") as ports:
         assert [status(ports["mqtt-ws"], f"https://{host}.example") for host in "abc"] == [101, 101, 403]
+
+
+def connect_to_path(path, client_id):
+    sock = socket.socket(socket.AF_UNIX)
+    sock.settimeout(30)
+    sock.connect(str(path))
+    return rawmqtt.Client.connect(None, None, client_id, sock=sock)
+
+
+def test_a_unix_socket_has_its_own_access_and_replaces_only_an_abandoned_socket(here):
+    with tempfile.TemporaryDirectory() as folder:
+        path, other = Path(folder, "mqtt.sock"), Path(folder, "other")
+        with socket.socket(socket.AF_UNIX) as abandoned:
+            abandoned.bind(str(path))
+        other.write_text("kept")
+        local = f"listener 0 {path}\nallow_anonymous true\nlistener 0 {other}\n"
+        here.write("mosquitto.conf", f"per_listener_settings true\n{local}listener 0 127.0.0.1\n")
+        with here.server("--config", "mosquitto.conf") as ports:
+            assert connect(ports["mqtt"], "remote")[1] == 5
+            subscriber, publisher = connect_to_path(path, "a"), connect_to_path(path, "b")
+            subscriber.subscribe(("t", 1))
+            publisher.publish("t", bytes(1 << 20), 1)
+            assert len(subscriber.message().payload) == 1 << 20
+        assert other.read_text() == "kept"

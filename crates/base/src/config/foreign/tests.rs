@@ -301,8 +301,8 @@ fn an_unusable_listener_costs_only_itself() {
         .iter()
         .map(|listener| listener.address.to_string());
     let open: Vec<_> = addresses.filter(|address| address != "off").collect();
-    assert_eq!(open, ["*:1"]);
-    assert_eq!(notices.len(), 4, "{notices:?}");
+    assert_eq!(open, ["*:1", "unix:./m.sock"]);
+    assert_eq!(notices.len(), 3, "{notices:?}");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use super::super::entry::{Entries, Entry};
 use super::syntax::{DYNAMIC_SECURITY_FILE, File};
 use super::{Translation, keys};
 use crate::config::listeners::check_mount_point;
-use crate::config::{ConfigError, MQTT_VERSIONS};
+use crate::config::{Address, ConfigError, MQTT_VERSIONS};
 
 const DEFAULT_PORT: u16 = 1883;
 
@@ -109,16 +109,21 @@ fn may_protect_a_listener(entry: &Entry) -> bool {
 
 pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
     let mut listeners = take_listeners(file, out)?;
+    // A Unix socket often admits anybody, which must not become the rule for the HTTP port.
+    listeners.sort_by_key(Listener::is_unix_socket);
     let Some(mut top_level) = listeners.first().map(|first| first.options.clone()) else {
         return Ok(());
     };
 
-    if can_share_files(&listeners) {
+    let has_shared_files = can_share_files(&listeners);
+    if has_shared_files {
         set_shared_files(&listeners, out)?;
     } else {
         listeners
             .iter_mut()
             .for_each(Listener::copy_access_to_options);
+    }
+    if !has_shared_files || listeners.iter().all(Listener::is_unix_socket) {
         top_level.insert("anonymous".into(), "never".into());
         for key in [
             "unverified_users",
@@ -213,15 +218,6 @@ impl Listener {
             }
             entry => entry.is_some_and(|entry| entry.first_word() == "websockets"),
         };
-        // `listener 0 PATH` is mosquitto's syntax for a Unix socket.
-        if let Some(entry) = entries.get("listener")
-            && is_unix_socket(entry)
-        {
-            out.report_ignored(entry, "Menzil does not serve MQTT on Unix sockets");
-            *entries = Entries::default();
-            return Ok(None);
-        }
-
         if let Some(entry) = impossible_certificate_login(entries) {
             let what =
                 "admits no client without require_certificate true, so the listener is not opened";
@@ -276,8 +272,20 @@ impl Listener {
         }))
     }
 
+    fn is_unix_socket(&self) -> bool {
+        Address::on(&self.address).socket_path().is_some()
+    }
+
     fn is_enabled(&self, key: &str) -> bool {
         self.options.get(key).and_then(Value::as_bool) == Some(true)
+    }
+
+    fn table_name(&self) -> String {
+        if self.is_unix_socket() {
+            return "socket".to_owned();
+        }
+        let port = self.address.rsplit(':').next().unwrap_or_default();
+        format!("port_{port}")
     }
 
     fn checks_no_password(&self) -> bool {
@@ -315,10 +323,10 @@ impl Listener {
             .table
             .get(&name)
             .is_none_or(|address| address.as_str() == Some("off"));
-        if is_built_in_unused && self.options.is_empty() {
+        if is_built_in_unused && self.options.is_empty() && !self.is_unix_socket() {
             out.set_derived(&name, self.address);
         } else {
-            let key = unused_table_name(&self.address, out);
+            let key = unused_table_name(self.table_name(), out);
             let transport = if self.is_websocket {
                 "websocket"
             } else {
@@ -340,20 +348,23 @@ impl Listener {
     }
 }
 
-/// The port 0 with an address picks a free port.
-fn is_unix_socket(listener: &Entry) -> bool {
+/// Returns the address for `listener 0 PATH`, which is a Unix socket. The port 0 with a host picks
+/// a free port.
+fn unix_address(listener: &Entry) -> Option<String> {
     let mut words = listener.value.split_whitespace();
-    let is_path = |word: &str| {
-        let is_host = word.starts_with('#') || !resolve(word, 0, |_| true).is_empty();
-        word.contains('/') || !is_host
-    };
-    words.next() == Some("0") && words.next().is_some_and(is_path)
+    if words.next() != Some("0") {
+        return None;
+    }
+    let word = words.next().filter(|word| !word.starts_with('#'))?;
+    if word.contains('/') {
+        return Some(format!("unix:{word}"));
+    }
+    let is_host = !resolve(word, 0, |_| true).is_empty();
+    (!is_host).then(|| format!("unix:./{word}"))
 }
 
-/// Returns a name in `mqtt_listeners` for the listener at `address`.
-fn unused_table_name(address: &str, out: &Translation) -> String {
-    let port = address.rsplit(':').next().unwrap_or_default();
-    let mut key = format!("port_{port}");
+/// Extends `key` until it is a new name in `mqtt_listeners`.
+fn unused_table_name(mut key: String, out: &Translation) -> String {
     // Listeners on different addresses can have the same port, but their names must differ.
     while out
         .table
@@ -417,6 +428,9 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     let Some(entry) = listener.as_ref().or(bind_address.as_ref()) else {
         return Ok(None);
     };
+    if let Some(address) = listener.as_ref().and_then(unix_address) {
+        return Ok(Some(address));
+    }
     if listener.is_some() && entry.first_word().contains(':') {
         return Err(entry.invalid_value_error("listener PORT ADDRESS"));
     }
