@@ -108,6 +108,10 @@ impl Settings {
 
 /// Builds the listener of an `[mqtt_listeners.NAME]` table, whose keys override `common`.
 fn listener_from_table(common: &Settings, name: &str, table: &Table) -> Result<Listener, String> {
+    // A table that was translated from another broker's file has not been checked yet.
+    for key in table.keys() {
+        rule_for_key(key).map_err(|advice| format!("{key}: {advice}"))?;
+    }
     let mut merged = Table::try_from(common).map_err(|error| error.to_string())?;
     merged.extend(
         table
@@ -241,6 +245,7 @@ const OVERRIDABLE: &[&str] = &[
     "control_characters",
     "checks_payload_format",
     "ignores_published_ids",
+    "ws_origins",
 ];
 
 #[cfg(test)]

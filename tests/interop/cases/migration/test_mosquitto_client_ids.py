@@ -10,6 +10,7 @@ import socket
 import tempfile
 from pathlib import Path
 
+import pytest
 import rawmqtt
 from support.polling import until
 from test_foreign_config import here  # noqa: F401
@@ -89,9 +90,10 @@ def test_the_log_goes_to_the_local_syslog(here):
             assert re.match(rb"<17[24]>\w{3} [ \d]\d [\d:]{8} menzil\[\d+\]: ", daemon.recv(9000))
 
 
-def test_each_websocket_origin_is_admitted(here):
+@pytest.mark.parametrize(("earlier", "name"), [("", "mqtt-ws"), ("listener 0 127.0.0.1\n", "mqtt.port_0")])
+def test_each_websocket_origin_is_admitted(here, earlier, name):
     origins = "websockets_origin https://a.example\nwebsockets_origin https://b.example\n"
-    here.write("mosquitto.conf", ANONYMOUS + "protocol websockets\n" + origins)
+    here.write("mosquitto.conf", earlier + ANONYMOUS + "protocol websockets\n" + origins)
 
     def status(port, origin):
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
@@ -101,7 +103,7 @@ def test_each_websocket_origin_is_admitted(here):
         return connection.getresponse().status
 
     with here.server("--config", "mosquitto.conf") as ports:
-        assert [status(ports["mqtt-ws"], f"https://{host}.example") for host in "abc"] == [101, 101, 403]
+        assert [status(ports[name], f"https://{host}.example") for host in "abc"] == [101, 101, 403]
 
 
 def connect_to_path(path, client_id):
