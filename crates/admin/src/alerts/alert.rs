@@ -343,7 +343,7 @@ fn describe(collection: &str, excursion: &Excursion) -> String {
     let problem = match excursion.end {
         _ if excursion.withdrawn => format!(
             "was {state} at {start}. The alert is withdrawn, because its rule or its readings have \
-             changed"
+             changed, or it has no series"
         ),
         Some(end) => format!(
             "was {state} for {}, from {start} to {}{peak}",

@@ -36,9 +36,9 @@ pub fn describe_failure(error: &io::Error) -> String {
 /// Describes a failed handshake with an HTTPS server, and suggests a fix.
 pub(crate) fn describe_https_failure(error: &io::Error) -> String {
     let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "no trusted CA has issued the server's certificate, so configure its CA file"
-        }
+        Some(Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => "no trusted CA has issued the server's certificate, so configure its CA file",
         Some(Error::InvalidMessage(_)) => "the port may not use TLS, so check the URL",
         Some(_) | None => return error.to_string(),
     };

@@ -15,6 +15,7 @@ mod copy;
 mod correction;
 mod definition;
 mod evaluation;
+mod missing;
 mod neighbours;
 mod query;
 mod recorded;

@@ -428,6 +428,31 @@ def test_a_deletion_beside_an_expired_document_joins_no_runs_across_a_late_readi
     assert len(until(topics, "the other device's excursion")) == 1
 
 
+@pytest.mark.parametrize(("documents_max", "before", "after", "expected"), [
+    # A late reading does not bring back the deleted end.
+    (8, {0: 4, 1: 4, 3: 4, 4: 4, 5: 4, 6: 12, 7: 12, 8: 12, 9: -127}, {2: 4, 10: 12, 11: 12, 12: 12, 13: 4}, [(6, 13)]),
+    # A run of one late reading is not joined with the run that arrived before it.
+    (8, {0: 4, 1: 4, 2: 4, 4: -127, 5: 4, 6: 4, 7: 4, 8: 4, 9: 9, 3: 14}, {14: 12, 15: 4}, [(9, 15)]),
+    # The start of the second part has expired.
+    (6, {0: 12, 2: 12, 3: 12, 4: 12, 5: 12, 6: 4, 7: 4, 1: -127}, {}, [(0, 6)])])
+def test_late_readings_and_a_deletion_beside_expired_documents(node, documents_max, before, after, expected):
+    own = start(node, max_documents=documents_max)
+
+    def send_each(values):
+        for minute, value in values.items():
+            send(own, [reading("a", at(minute), value)])
+            until(lambda: own.api().get("collections/%2F")[0]["count"] <= documents_max)
+
+    send_each(before)
+    correct(own.api(), DELETE, {"filter": {"celsius": -127}})
+    send_each(after)
+
+    def spans():
+        return [(one["start"], one["end"]) for one in own.api().get(f"{AT}/excursions")["excursions"]]
+
+    until(lambda: spans() == [(at(first), at(last)) for first, last in expected], "the excursion")
+
+
 def test_a_deleted_reading_that_stays_in_a_coarse_rollup_ends_no_excursion(node):
     own = start(node, max_documents=30, quarter_hour_max_age_seconds=1800, hour_max_age_seconds=1800)
     values = [4] * 150 + [10] * 19 + [-127]

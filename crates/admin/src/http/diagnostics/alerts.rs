@@ -259,7 +259,7 @@ pub(crate) async fn unsilence(
 pub(crate) async fn send_test(State(admin): State<Admin>) -> Reply {
     if !admin.alerts.route.has_receiver(&admin.node) {
         return Err(ApiError::bad_request(
-            "alert_url is not set: add it to the settings, and restart the server",
+            "alert_url is not set: add it to the settings, and restart the server; a trial restore ignores it",
         ));
     }
     let text = format!("This is a test of the alerts of node {}.", node_name());

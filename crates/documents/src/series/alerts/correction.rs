@@ -174,7 +174,19 @@ impl Tables<'_> {
 
         let revision = alerts.revision;
         let mut runs = Vec::new();
-        for (mut run, successor) in unended.into_iter().zip(successors) {
+        for (mut run, mut successor) in unended.into_iter().zip(successors) {
+            // The first documents of the next run can have expired.
+            if successor.lacks_documents
+                && let Some(start) = run.next_start_among(by_start.values())
+            {
+                successor.reading = successor.reading.map(|found| {
+                    if found.supersedes(start) {
+                        start
+                    } else {
+                        found
+                    }
+                });
+            }
             match successor.reading {
                 // If documents are missing, two runs are joined in doubt, so that no excursion is missed.
                 _ if successor.is_uncertain && !successor.lacks_documents => {}
@@ -213,7 +225,6 @@ impl Tables<'_> {
                 }
             }
             neighbours::read(self, state, &mut lookups)?;
-            neighbours::note_missing_latest(self, &mut lookups)?;
             for ((run, lookup), found) in runs.iter().zip(lookups).zip(&mut successors) {
                 if !found.is_final {
                     *found = Successor::among(lookup, run, distance_ms);
@@ -261,11 +272,11 @@ impl Tables<'_> {
         }
         let results = neighbours::are_consecutive(self, state, pairs)?;
         for ((successor, next), is_consecutive) in candidates.into_iter().zip(results) {
-            // A late reading can lie between the runs, although it has arrived after both.
-            let has_late_reading = successor
-                .reading
-                .is_some_and(|found| next.supersedes(found) && found.id > next.id);
-            if is_consecutive && !has_late_reading {
+            // If readings are late, one can lie between the runs without having arrived between them.
+            let is_separated = successor.reading.is_some_and(|found| {
+                next.supersedes(found) && (successor.has_same_times || found.id > next.id)
+            });
+            if is_consecutive && !is_separated {
                 successor.reading = Some(next);
                 successor.is_uncertain = false;
             }
@@ -296,6 +307,8 @@ struct Successor {
     is_uncertain: bool,
     /// Whether that is because documents could not be read.
     lacks_documents: bool,
+    /// Whether the run's last reading was found with its time, which a rebuild can change.
+    has_same_times: bool,
     /// Whether a longer search would not change the result.
     is_final: bool,
 }
@@ -303,7 +316,8 @@ struct Successor {
 impl Successor {
     fn among(lookup: Lookup<'_>, run: &Run, distance_ms: i64) -> Self {
         let end = run.span.end.unwrap_or(run.span.last);
-        let is_uncertain = lookup.is_incomplete || !lookup.has_found(run.span.last);
+        let has_same_times = lookup.has_found(run.span.last);
+        let is_uncertain = lookup.is_incomplete || !has_same_times;
         let lacks_documents = lookup.is_incomplete;
         // A rollup of which some documents have expired still ends with a deleted reading.
         let is_deleted = |own: &Reading| own.id >= end.id && lookup.missing_ids.contains(&own.id);
@@ -318,6 +332,7 @@ impl Successor {
             reading,
             is_uncertain,
             lacks_documents,
+            has_same_times,
             is_final: is_near || is_uncertain,
         }
     }
@@ -329,8 +344,8 @@ impl Run {
     }
 
     /// Returns the first reading of the next run of the same alert and device.
-    fn next_start_among(&self, runs: &[Self]) -> Option<Reading> {
-        runs.iter()
+    fn next_start_among<'a>(&self, runs: impl IntoIterator<Item = &'a Self>) -> Option<Reading> {
+        runs.into_iter()
             .filter(|other| other.definition == self.definition && other.topic == self.topic)
             .filter(|other| other.follows_device_time())
             .map(|other| other.span.first)

@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::clock::Clock;
 use super::definition::Definition;
+use super::missing::MissingDocuments;
 use super::neighbours::{self, Lookup, NO_SERIES};
 use super::run::Run;
 use super::span::Span;
@@ -154,11 +155,7 @@ impl Evaluator {
         for chunk in groups.flat_map(|group| group.chunks(SERIES_PER_SELECT)) {
             checks.extend(self.read_checks(tables, chunk)?);
         }
-        let latest = if checks.is_empty() {
-            HashMap::new()
-        } else {
-            neighbours::read_latest(tables, checks.iter().map(|check| check.series.number))?
-        };
+        let latest = read_latest(tables, &checks)?;
 
         let Some(alerts) = &mut state.details.alerts else {
             return Ok(());
@@ -440,6 +437,28 @@ impl<'a> Check<'a> {
         }
         runs
     }
+}
+
+/// Returns the stored latest readings of the series. A deleted one, which stays if its rollup does, is
+/// left out if it could end a run of the new readings.
+fn read_latest(
+    tables: &mut Tables<'_>,
+    checks: &[Check<'_>],
+) -> Result<HashMap<i64, Reading>, Error> {
+    if checks.is_empty() {
+        return Ok(HashMap::new());
+    }
+    let mut latest =
+        neighbours::read_latest(tables, checks.iter().map(|check| check.series.number))?;
+    let later_ids = checks.iter().filter_map(|check| {
+        let stored = latest.get(&check.series.number)?;
+        stored
+            .supersedes(*check.series.readings.first()?)
+            .then_some(stored.id)
+    });
+    let missing = MissingDocuments::among(tables, later_ids.collect())?;
+    latest.retain(|_, reading| !missing.is_deleted(reading.id));
+    Ok(latest)
 }
 
 /// Whether a part of a stored run is too short, but has room for unknown readings that would make it long

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
+use super::missing::MissingDocuments;
 use super::span::Span;
 use super::table::sql_list;
 use crate::Error;
@@ -50,8 +51,6 @@ pub(super) struct Lookup<'a> {
     rollups: Vec<Summary>,
     resolution: Resolution,
     pub(super) neighbours: Vec<Reading>,
-    /// The document of the series' latest reading.
-    latest_id: Option<i64>,
     /// The ids of the neighbours that end a rollup or the series, but whose documents were not found.
     pub(super) missing_ids: Vec<i64>,
     /// Whether some of the needed readings could not be read.
@@ -98,7 +97,6 @@ pub(super) fn read(
     search.rows_left = SEARCHED_ROWS_MAX;
     search.read_rollups(&mut lookups)?;
 
-    lookups.retain(|lookup| !lookup.rollups.is_empty());
     let mut found = nothing_found(&lookups);
     // Recent documents are the most likely to matter, so they are read first.
     for range in id_ranges(&lookups).iter().rev() {
@@ -107,7 +105,7 @@ pub(super) fn read(
     for readings in found.values_mut().flat_map(BTreeMap::values_mut) {
         readings.sort_by_key(|reading| reading.time);
     }
-    for lookup in lookups {
+    for lookup in &mut lookups {
         if let Some(readings) = found
             .get(lookup.topic)
             .and_then(|fields| fields.get(lookup.field))
@@ -115,30 +113,17 @@ pub(super) fn read(
             lookup.add_documents(readings);
         }
     }
-    Ok(())
+    remove_deleted(tables, &mut lookups)
 }
 
-/// Adds each series' latest reading to the missing ones if its document no longer exists.
-pub(super) fn note_missing_latest(
-    tables: &mut Tables<'_>,
-    lookups: &mut [Lookup<'_>],
-) -> Result<(), Error> {
-    let mut missing: BTreeSet<_> = lookups.iter().filter_map(|own| own.latest_id).collect();
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let select = format!(
-        "SELECT id FROM {} WHERE id IN ({})",
-        tables.db.table(tables.name.as_str()),
-        sql_list(missing.iter().copied())
-    );
-    tables.db.select(&select, None, &mut |row| {
-        missing.remove(&row.integer(0)?);
-        Ok(())
-    })?;
+/// Removes the deleted readings that still end a rollup or a series, because that rollup could not be
+/// computed again.
+fn remove_deleted(tables: &mut Tables<'_>, lookups: &mut [&mut Lookup<'_>]) -> Result<(), Error> {
+    let ids = lookups.iter().flat_map(|own| &own.missing_ids).copied();
+    let missing = MissingDocuments::among(tables, ids.collect())?;
     for lookup in lookups {
-        let latest_id = lookup.latest_id.filter(|id| missing.contains(id));
-        lookup.missing_ids.extend(latest_id);
+        lookup.missing_ids.retain(|id| missing.contains(*id));
+        lookup.neighbours.retain(|own| !missing.is_deleted(own.id));
     }
     Ok(())
 }
@@ -191,7 +176,6 @@ impl<'a> Lookup<'a> {
             rollups: Vec::new(),
             resolution: Resolution::Day,
             neighbours: Vec::new(),
-            latest_id: None,
             missing_ids: Vec::new(),
             is_incomplete: false,
         }
@@ -253,7 +237,8 @@ impl<'a> Lookup<'a> {
         self.is_incomplete |= usable.is_none();
         self.resolution = usable.unwrap_or(Resolution::Day);
         self.neighbours.push(latest);
-        self.latest_id = Some(latest.id);
+        // The last step of the search removes it if its document exists.
+        self.missing_ids.push(latest.id);
         (
             self.resolution.period_start(from),
             self.resolution.period_start(to),
