@@ -87,8 +87,8 @@ fn quota_finding(vhost: &Name, quota: &QuotaUsage) -> Finding {
         format_size(quota.bytes_max)
     );
     let fix = format!(
-        "Consume its largest queues, delete unused MQTT sessions, lower the retention of its streams, \
-         or raise the limit: `menzil ctl declare vhost_limit{} \
+        "Consume its largest queues, delete unused MQTT sessions or retained messages, lower the retention of its streams, \
+         check the databases of its collections, or raise the limit: `menzil ctl declare vhost_limit{} \
          name=max-bytes value=N`.",
         vhost_option(vhost)
     );
@@ -188,7 +188,7 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
         }
         BacklogKind::Collection => {
             "If it also has the finding `series_paused`, follow that fix. Otherwise, check that its \
-             database accepts writes, or lower its retention, which deletes documents."
+             database accepts writes, and then lower its retention, which deletes documents."
         }
         BacklogKind::Retained => "Delete the retained messages that are no longer needed.",
     }

@@ -192,7 +192,7 @@ impl Monitoring {
 
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
-        self.blocks.waiting_bridges.remove(&id);
+        self.blocks.waiting_sessions.remove(&id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }

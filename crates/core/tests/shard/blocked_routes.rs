@@ -221,3 +221,36 @@ fn the_full_session_of_a_waiting_bridge_stops_its_publishers() {
     }
     assert!(count > 90);
 }
+
+#[test]
+fn the_full_session_of_a_blocked_client_stops_its_publishers_while_it_is_connected() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting());
+    clients.subscribe(2, "down", 1);
+    let world = &mut clients.world;
+    world.declare("full");
+    flood(world, |world, body| world.publish("", "full", body));
+    let full = world.shard.topology().queue(b"full").unwrap();
+    let mut block = world.shard.find_queue_block(full).unwrap();
+    while world
+        .shard
+        .try_pass_block(ConnectionId(2), &block, Some(1 << 20))
+    {
+        world.publish("", "full", &"x".repeat(1 << 20));
+        block = world.shard.find_queue_block(full).unwrap();
+    }
+    let is_stopped = (0..2000).any(|_| {
+        world.publish("amq.topic", "down", "x");
+        is_blocked(world, "amq.topic", "down", &Table::empty())
+    });
+    assert!(is_stopped);
+    clients.leave(2, false);
+    assert!(!is_blocked(
+        &mut clients.world,
+        "amq.topic",
+        "down",
+        &Table::empty()
+    ));
+}

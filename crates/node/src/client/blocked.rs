@@ -117,13 +117,16 @@ impl Client {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
             let adds_copies = is_from_stream || (source.is_some() && block.has_several_targets);
-            let is_exempt = if adds_copies && block.stops_copies {
+            // Reading a stream frees nothing, so it stops before the links that can end the block.
+            let is_stopped = block.stops_copies || (is_from_stream && !block.has_exemptions());
+            let is_exempt = if adds_copies && is_stopped {
                 false
             } else if block.is_quota {
                 *origin != MessageOrigin::New
             } else {
                 // A reason names the backlog that causes the block.
                 source_reason.as_ref() == Some(&block.full_reason)
+                    || source.is_some_and(|queue| block.is_caused_by(queue))
             };
             (!is_exempt).then_some((index, block.reason))
         })

@@ -653,6 +653,24 @@ def link_errors(node):
     return " ".join(one["error"] or "" for one in node.api().get("links"))
 
 
+def test_a_shovel_returns_dead_letters_to_a_queue_that_is_blocked_for_its_own_size(node):
+    conn = node.amqp("dead", confirms=True)
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    conn.call(1, "queue.declare", queue="work", durable=True, arguments=arguments)
+    conn.call(1, "queue.bind", queue="work", exchange="amq.fanout")
+    leave_headroom(node, 256, 100)
+    reason, count = flood(conn, "", "work")
+    assert "queue 'work'" in reason
+    assert "queue 'dead'" in flood(node.amqp(confirms=True), "", "dead")[0]
+    worker = node.amqp()
+    worker.call(1, "basic.consume", queue="work")
+    tags = [worker.expect(1, "basic.deliver").delivery_tag for _ in range(count)]
+    worker.send(1, "basic.nack", delivery_tag=tags[-1], multiple=True, requeue=False)
+    until(lambda: "dead letters for it wait" in str(findings(node, "publishers_blocked")), "waiting dead letters")
+    local_shovel(node, "dead", "amq.fanout")
+    until(lambda: any(link["forwarded"] for link in node.api().get("links")), "the first message")
+
+
 def test_a_shovel_that_feeds_its_own_stream_waits_and_raises_no_alarm(node):
     conn = node.amqp(confirms=True)
     conn.call(1, "queue.declare", queue="audit", durable=True, arguments={"x-queue-type": "stream"})
@@ -698,6 +716,9 @@ def test_a_shovel_into_many_queues_waits_at_the_highest_excess_of_the_quota(node
     for name in "short", "other":
         conn.call(1, "queue.bind", queue=name, exchange="amq.direct", routing_key="work")
     settled_publish(conn, 1, "", "work", b"task", PERSISTENT)
+    conn.call(1, "queue.declare", queue="log", durable=True, arguments={"x-queue-type": "stream"})
+    conn.call(1, "queue.bind", queue="other", exchange="amq.direct", routing_key="log")
+    settled_publish(conn, 1, "", "log", b"event", PERSISTENT)
     node.api().put("vhost-limits/%2F/max-bytes", {"value": MIB})
     until(lambda: findings(node, "publishers_blocked"), "the block")
     local_shovel(node, "source", "amq.fanout")
@@ -705,6 +726,8 @@ def test_a_shovel_into_many_queues_waits_at_the_highest_excess_of_the_quota(node
     assert 0 < ready_count(conn, 1, "q0") < 30
     local_shovel(node, "work", "amq.direct")
     until(lambda: ready_count(conn, 1, "short") == 1, "the copies in short queues")
+    local_shovel(node, "log", "amq.direct", **{"src-consumer-args": {"x-stream-offset": "first"}})
+    until(lambda: link_errors(node).count("max-bytes") == 2, "the link from the stream to wait")
 
 
 def test_the_quota_ignores_messages_that_offline_sessions_drop(node):

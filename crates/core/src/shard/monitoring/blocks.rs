@@ -58,13 +58,20 @@ pub(super) struct Blocks {
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
-    /// The sessions of the bridges whose incoming messages have waited, each with the backlog that causes
-    /// that, or `None` for the quota.
-    pub(super) waiting_bridges: BTreeMap<QueueId, Option<BacklogId>>,
+    /// The MQTT sessions whose client or bridge has had to wait with a publish.
+    pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
     /// Whether a commit has waited for disk space since the last review, which lets it try again.
     pub(super) has_waiting_commit: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WaitingSession {
+    /// The backlog that causes the wait, or `None` for the quota.
+    pub(super) cause: Option<BacklogId>,
+    /// Whether a bridge of this broker uses the session, and so is certain to return.
+    pub(super) is_bridge: bool,
 }
 
 #[derive(Debug)]
@@ -96,6 +103,8 @@ pub(super) struct Block {
     pub(super) resource: Resource,
     /// The backlog that uses the resource: the blocked one, or one to which it forwards messages.
     pub(super) cause: BacklogId,
+    /// Whether the messages reach the cause through another queue, in front of which they cannot wait.
+    pub(super) is_remote_source: bool,
     /// The size of the blocked backlog when the block began.
     pub(super) bytes: u64,
     /// Its size at the last review, which follows a reading of the resource.
@@ -215,6 +224,7 @@ impl TrackedBacklog {
                 full_reason: reason(&name.to_string()),
                 resource,
                 cause: id,
+                is_remote_source: false,
                 bytes: self.growth.bytes(resource),
                 reviewed_bytes: self.growth.bytes(resource),
                 was_at_limit: self.growth.is_at_limit,
@@ -251,6 +261,15 @@ impl Blocks {
     pub(super) fn awaited_by(&self, id: BacklogId) -> Option<BacklogId> {
         let awaited = self.tracked.get(&id)?.awaited?;
         self.block_of(awaited).is_some().then_some(awaited)
+    }
+
+    /// Returns another backlog that must shrink before the cause of this one's block can.
+    pub(super) fn awaited_by_block(&self, id: BacklogId) -> Option<BacklogId> {
+        let cause = self.block_of(id)?.cause;
+        [id, cause]
+            .into_iter()
+            .filter_map(|waiting| self.awaited_by(waiting))
+            .find(|awaited| *awaited != cause)
     }
 
     /// Returns the backlog whose block applies to a message of `bytes` for a queue.
@@ -386,12 +405,21 @@ impl Blocks {
         let of_backlog = self
             .block_of(id)
             .zip(self.excess(id))
+            .filter(|(block, _)| !self.serves_worker(id, block))
             .map(|(block, excess)| block.credit.throttling_excess(excess.bytes));
         let of_quota = self
             .quota
             .as_ref()
             .map(|(quota, _)| quota.credit.throttling_excess(quota.excess().bytes));
         of_backlog.max(of_quota).unwrap_or_default()
+    }
+
+    /// Whether a worker keeps a turn in order to publish to this backlog.
+    fn serves_worker(&self, id: BacklogId, block: &Block) -> bool {
+        [Some(block.cause), self.awaited_by_block(id)]
+            .into_iter()
+            .filter_map(|other| self.block_of(other?))
+            .any(|other| other.credit.has_successful_turn())
     }
 
     /// Observes a dead letter or a due message on its way from `source` to `target`. A queue that
@@ -423,6 +451,7 @@ impl Blocks {
         let mut block = Block {
             reason: BlockReason::clone(&block.reason),
             full_reason: BlockReason::clone(&block.full_reason),
+            is_remote_source: block.cause != target,
             first_stage: None,
             meter: WorkMeter::default(),
             credit: StallCredit::default(),

@@ -1,7 +1,7 @@
 //! Limits the *excess* of a blocked backlog or virtual host: its growth since the block began.
 //!
 //! Some publishes pass a block, because holding them could keep a backlog from shrinking. The larger
-//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], only small *reserves*
+//! the excess, the fewer of them pass. Invariant: above [`EXCESS_BYTES_MAX`], only limited *reserves*
 //! do. They are for the backlog's workers, because dead letters and due messages can use up the rest.
 
 use super::pressure::Stage;
@@ -31,6 +31,8 @@ pub(super) struct Excess {
     allowance_bytes: u64,
     /// The excess at which nothing passes any longer.
     bytes_max: u64,
+    /// What stalled workers may add, whatever the excess is.
+    stall_bytes: u64,
 }
 
 impl Excess {
@@ -39,11 +41,12 @@ impl Excess {
             bytes,
             allowance_bytes: ALLOWANCE_BYTES_MAX,
             bytes_max: EXCESS_BYTES_MAX,
+            stall_bytes: ALLOWANCE_BYTES_MAX,
         }
     }
 
     /// The blocked backlogs share an allowance of an eighth of the headroom, and a total excess of
-    /// two thirds of it.
+    /// two thirds of it. Stalled workers may add half of it.
     pub(super) fn of_backlog(bytes: u64, stage: Stage, blocked_count: u64) -> Self {
         let headroom_bytes = match stage {
             Stage::Blocking { headroom_bytes } => headroom_bytes,
@@ -57,6 +60,7 @@ impl Excess {
             allowance_bytes,
             bytes_max: (headroom_bytes / 3 * 2 / count)
                 .clamp(3 * allowance_bytes, EXCESS_BYTES_MAX),
+            stall_bytes: (headroom_bytes / 2 / count).min(EXCESS_BYTES_MAX),
         }
     }
 
@@ -84,12 +88,7 @@ impl Excess {
     pub(super) fn stall_limit(self) -> StallLimit {
         StallLimit {
             remaining_bytes: self.remaining_bytes(),
-            guaranteed_bytes: self.allowance_bytes,
+            guaranteed_bytes: self.stall_bytes,
         }
-    }
-
-    /// Whether it is an allowance beyond its highest limit, as links that add copies can make it.
-    pub(super) fn is_overrun(self) -> bool {
-        self.bytes >= self.bytes_max + self.allowance_bytes
     }
 }

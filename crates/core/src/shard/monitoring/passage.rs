@@ -6,7 +6,9 @@ use menzil_model::{ConnectionId, QueueId};
 use super::backlog::{
     BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, is_nearly_full,
 };
-use super::blocks::{BlockReason, TrackedBacklog, block_reason, dead_letter_route};
+use super::blocks::{
+    Block, BlockReason, TrackedBacklog, WaitingSession, block_reason, dead_letter_route,
+};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
@@ -41,12 +43,10 @@ pub struct PublishBlock {
     pub stops_copies: bool,
     /// The backlog that uses the space, if there is a single one.
     cause: Option<BacklogId>,
-    /// The blocked backlog for which the dead letters of this one wait. Its workers may have to publish
+    /// The blocked backlog for which the dead letters of this one or of its cause wait. Its workers may have to publish
     /// here before either can shrink.
     awaited: Option<BacklogId>,
     stall_limit: StallLimit,
-    /// Whether the excess is far beyond its highest limit.
-    is_overrun: bool,
     /// What its own consumers may publish once the excess has reached its limit.
     reserve_bytes: u64,
 }
@@ -64,7 +64,7 @@ impl PublishBlock {
     }
 
     /// Whether consuming from this queue helps to end the block.
-    pub(crate) fn is_caused_by(&self, queue: QueueId) -> bool {
+    pub fn is_caused_by(&self, queue: QueueId) -> bool {
         self.is_quota || [self.cause, self.awaited].contains(&Some(BacklogId::Queue(queue)))
     }
 
@@ -93,40 +93,61 @@ impl Shard {
             .block_of_backlog(blocks.backlog_of(&self.queues.by_id, id, bytes))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
-        PublishBlock::stricter(self.block_of_bridge(id), block)
+        PublishBlock::stricter(self.block_of_waiting_session(id), block)
     }
 
     /// Whether copies in these targets would add to the cause of the block or, at its highest excess, to
-    /// another backlog. Short targets take them a little longer, because their consumers may end the block,
-    /// but may also pass them on.
+    /// another backlog. Short targets take them in any case, because their consumers may end the block.
     pub(crate) fn stops_copies(&self, block: &PublishBlock, targets: &[QueueId]) -> bool {
-        let is_backlog = |id| {
+        let keeps_copies = |id| {
             let measurement = Measurement::of(&self.queues.by_id, id);
-            measurement.message_bytes > SHORT_TARGET_BYTES_MAX && !measurement.is_at_limit
+            let is_backlog =
+                measurement.message_bytes > SHORT_TARGET_BYTES_MAX && !measurement.is_at_limit;
+            let passes_them_on =
+                !measurement.has_consumer && self.routable_dead_letters(id).is_some();
+            is_backlog || passes_them_on
         };
-        block.is_overrun
-            || targets.iter().any(|&id| {
-                block.cause == Some(BacklogId::Queue(id))
-                    || (!block.has_exemptions() && is_backlog(id))
-            })
+        targets.iter().any(|&id| {
+            block.cause == Some(BacklogId::Queue(id))
+                || (!block.has_exemptions() && keeps_copies(id))
+        })
     }
 
     /// Records the block that the next incoming message of a bridge meets.
     #[doc(hidden)]
     pub fn set_bridge_block(&mut self, connection: ConnectionId, block: &PublishBlock) {
-        if let Some(session) = self.session_of_connection(connection) {
+        self.record_waiting_session(connection, block, true);
+    }
+
+    pub(crate) fn record_waiting_session(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        is_bridge: bool,
+    ) {
+        if let Some(session) = self.session_of_connection(connection)
+            && (block.cause.is_some() || block.is_quota || is_bridge)
+        {
+            let waiting = WaitingSession {
+                cause: block.cause,
+                is_bridge,
+            };
             self.monitoring
                 .blocks
-                .waiting_bridges
-                .insert(session, block.cause);
+                .waiting_sessions
+                .insert(session, waiting);
         }
     }
 
-    /// The acknowledgements of a bridge's outgoing messages can be behind its waiting incoming ones.
-    /// Publishers then wait before its session would drop messages. The last quarter of the session is
+    /// The acknowledgements of a session's outgoing messages can be behind its waiting incoming ones.
+    /// Publishers then wait before the session would drop messages. The last quarter of the session is
     /// for the consumers that can end the block.
-    fn block_of_bridge(&self, id: QueueId) -> Option<PublishBlock> {
-        let mut block = match self.monitoring.blocks.waiting_bridges.get(&id)? {
+    fn block_of_waiting_session(&self, id: QueueId) -> Option<PublishBlock> {
+        let waiting = self.monitoring.blocks.waiting_sessions.get(&id)?;
+        if !waiting.is_bridge && Measurement::of(&self.queues.by_id, id).is_offline_session {
+            return None;
+        }
+        let mut block = match &waiting.cause {
             Some(cause) => self.block_of_backlog(*cause)?,
             None => self.block_of_quota()?,
         };
@@ -263,7 +284,6 @@ impl Shard {
             cause: None,
             awaited: None,
             stall_limit: quota.stall_limit(),
-            is_overrun: quota.excess().is_overrun(),
             reserve_bytes: quota.excess().reserve_bytes(),
         })
     }
@@ -281,9 +301,8 @@ impl Shard {
             stops_copies: false,
             exemption: excess.exemption(),
             cause: Some(block.cause),
-            awaited: blocks.awaited_by(id).filter(|other| *other != block.cause),
+            awaited: blocks.awaited_by_block(id),
             stall_limit: excess.stall_limit(),
-            is_overrun: excess.is_overrun(),
             reserve_bytes: excess.reserve_bytes(),
         })
     }
@@ -304,7 +323,6 @@ impl Shard {
             cause: None,
             awaited: None,
             stall_limit: StallLimit::default(),
-            is_overrun: false,
             reserve_bytes: 0,
         }
     }
@@ -358,7 +376,6 @@ impl Shard {
             cause: None,
             awaited: None,
             stall_limit: StallLimit::default(),
-            is_overrun: false,
             reserve_bytes: 0,
         })
     }
@@ -404,11 +421,14 @@ impl Shard {
             && self.has_no_waiting_dead_letters(id)
     }
 
-    /// Whether dead letters keep entering a backlog that has no excess left for them, as in a retry loop.
-    pub(super) fn cannot_stop_dead_letters(&self, id: BacklogId) -> bool {
-        let excess = self.monitoring.blocks.own_excess(id);
+    /// Whether the dead letters of a blocked queue continue, although their backlog has no excess left
+    /// for them, as in a retry loop.
+    pub(super) fn cannot_stop_dead_letters(&self, block: &Block) -> bool {
+        let excess = self.monitoring.blocks.own_excess(block.cause);
+        let is_in_loop =
+            matches!(block.cause, BacklogId::Queue(queue) if self.has_waiting_dead_letters(queue));
         excess.is_some_and(|excess| excess.remaining_bytes() == 0)
-            && matches!(id, BacklogId::Queue(queue) if self.has_waiting_dead_letters(queue))
+            && (is_in_loop || block.is_remote_source)
     }
 
     fn has_waiting_dead_letters(&self, id: QueueId) -> bool {

@@ -248,7 +248,7 @@ impl Shard {
         if blocks.blocked_count == 0 {
             blocks.exhausted_routes.clear();
             if blocks.quota_block().is_none() {
-                blocks.waiting_bridges.clear();
+                blocks.waiting_sessions.clear();
             }
         }
         self.monitoring.update_flags();
@@ -354,7 +354,7 @@ impl Shard {
                 .block_of(block.cause)
                 .is_some_and(|other| other.cause == block.cause)
             && self.routable_dead_letters(queue).is_some()
-            && (self.cannot_stop_dead_letters(block.cause)
+            && (self.cannot_stop_dead_letters(block)
                 || !self.queues.by_id.get(&queue).is_some_and(has_caught_up))
     }
 
@@ -497,9 +497,7 @@ impl Shard {
         if quota.is_reached {
             let slice = self.queues.by_id.values_in_slots(start, QUEUES_PER_SCAN);
             for queue in slice.into_iter().flatten() {
-                quota
-                    .work
-                    .observe(queue.definition.id, &Measurement::of_queue(queue));
+                quota.work.observe(queue);
             }
         }
         *sum_bytes += slice_bytes;

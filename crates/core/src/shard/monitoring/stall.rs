@@ -42,8 +42,10 @@ pub(super) struct StallCredit {
     turns: Vec<Turn>,
     /// The credit of a turn that nobody has taken yet.
     offered_bytes: Option<u64>,
-    /// The connections that have a turn, or have lost one in this round.
+    /// The connections that have a turn, have lost one in this round, or are unlikely to be workers.
     tried: BTreeSet<ConnectionId>,
+    /// The connections that have had to wait since the last review.
+    refused: BTreeSet<ConnectionId>,
     /// This exists once a delivery has been unacknowledged for as long as a stall takes.
     shared: Option<SharedCredit>,
     failed_rounds: u32,
@@ -64,6 +66,8 @@ struct Turn {
     published_bytes: u64,
     /// Whether it has published since it last got credit.
     is_used: bool,
+    /// Whether anything has left the backlog after it had published.
+    has_succeeded: bool,
     reviews: u32,
     /// The value of `reviews` when the holder began to wait.
     waiting_since: Option<u32>,
@@ -79,6 +83,8 @@ impl StallCredit {
             || self.try_use_turn(connection, bytes);
         if is_allowed {
             self.added_bytes += bytes;
+        } else if self.refused.len() < CONNECTIONS_MAX {
+            self.refused.insert(connection);
         }
         is_allowed
     }
@@ -127,6 +133,11 @@ impl StallCredit {
         }
     }
 
+    /// Whether a worker has a turn. Its credit already limits it to what leaves the backlog.
+    pub(super) fn has_successful_turn(&self) -> bool {
+        self.turns.iter().any(|turn| turn.has_succeeded)
+    }
+
     pub(super) fn is_held_by(&self, connection: ConnectionId) -> bool {
         self.has_turn(connection)
             || self
@@ -170,6 +181,7 @@ impl StallCredit {
 
     fn review_turns(&mut self, work: Work, remaining_bytes: u64) -> bool {
         self.end_turns();
+        self.postpone_early_publishers(work);
         if work.freed_bytes > 0 {
             return self.record_progress(work.freed_bytes);
         }
@@ -192,13 +204,25 @@ impl StallCredit {
     fn end_turns(&mut self) {
         self.turns.retain_mut(|turn| {
             turn.reviews += 1;
-            if turn.reviews >= TURN_REVIEWS_MAX {
+            let has_expired = turn.reviews >= TURN_REVIEWS_MAX;
+            let has_waited = turn
+                .waiting_since
+                .is_some_and(|since| turn.reviews - since > WAIT_REVIEWS_MAX);
+            if has_expired || (has_waited && turn.has_succeeded) {
                 self.tried.remove(&turn.holder);
-                return false;
             }
-            turn.waiting_since
-                .is_none_or(|since| turn.reviews - since <= WAIT_REVIEWS_MAX)
+            !has_expired && !has_waited
         });
+    }
+
+    /// A publisher that waits while no delivery is unacknowledged holds up no consumer. It misses the
+    /// first round, because each failed turn adds a message.
+    fn postpone_early_publishers(&mut self, work: Work) {
+        let refused = std::mem::take(&mut self.refused);
+        if work.unacknowledged_reviews == 0 && work.freed_bytes == 0 {
+            let count_max = (CONNECTIONS_MAX / 2).saturating_sub(self.tried.len());
+            self.tried.extend(refused.into_iter().take(count_max));
+        }
     }
 
     fn idle_reviews_max(&self) -> u32 {
@@ -239,6 +263,7 @@ impl Turn {
             granted_bytes,
             published_bytes: 0,
             is_used: false,
+            has_succeeded: false,
             reviews: 0,
             waiting_since: None,
         }
@@ -258,6 +283,7 @@ impl Turn {
         self.granted_bytes =
             (self.granted_bytes + bytes).min(self.published_bytes + CREDIT_BYTES_MAX);
         self.is_used = false;
+        self.has_succeeded = true;
         self.waiting_since = None;
     }
 }

@@ -1,11 +1,12 @@
 //! Follows the work of the consumers that can end a block.
 //!
-//! At the quota, they consume the *work queues*: the larger ones among the queues with unacknowledged
-//! deliveries.
+//! At the quota, they consume the *work queues*: the larger ones among the queues that have consumers or
+//! have been polled.
 
 use menzil_model::{Map, QueueId};
 
 use super::backlog::Measurement;
+use crate::queue::Queue;
 
 /// What consumers have done between two reviews.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,11 +62,17 @@ impl WorkQueues {
         self.last_scan.largest_bytes
     }
 
-    pub(super) fn observe(&mut self, id: QueueId, measurement: &Measurement) {
+    pub(super) fn observe(&mut self, queue: &Queue) {
+        let id = queue.definition.id;
+        let measurement = &Measurement::of_queue(queue);
         let previous = self.last_scan.meters.get(&id).copied();
         let bytes = measurement.message_bytes;
-        // A worker that polls holds no delivery between two tasks.
-        let is_worked = measurement.oldest_delivery.is_some() || previous.is_some();
+        // A worker holds no delivery between two polls, or if it acknowledges first.
+        let counters = &queue.delivery_counters;
+        let is_worked = measurement.oldest_delivery.is_some()
+            || previous.is_some()
+            || measurement.has_consumer
+            || counters.get + counters.get_no_ack > 0;
         if !is_worked || bytes <= self.largest_bytes() / 4 {
             return;
         }

@@ -112,7 +112,19 @@ fn the_worker_of_a_dead_letter_queue_can_publish_to_a_source_that_waits_for_it()
 }
 
 #[test]
-fn failed_turns_add_at_most_one_allowance_to_a_used_up_excess() {
+fn the_worker_of_a_dead_letter_queue_can_publish_to_a_queue_whose_cause_waits_for_it() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("wait", "dead", &[("x-message-ttl", Value::I32(1000))]);
+    world.declare_dead_lettering("source", "wait", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "dead", 200);
+    feed(&mut world, "source", 200);
+    world.tick(2000);
+    assert_eq!(blocked(&mut world).len(), 3);
+    assert_worker_repairs_dead_letters(&mut world);
+}
+
+#[test]
+fn failed_turns_add_at_most_half_of_the_headroom_to_a_used_up_excess() {
     let mut world = world_with(&["dead"], LOW_DISK);
     world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
     feed(&mut world, "source", 200);
@@ -126,8 +138,56 @@ fn failed_turns_add_at_most_one_allowance_to_a_used_up_excess() {
             .filter(|&flood| may_publish(&mut world, flood, "source"))
             .count();
     }
-    // The two blocked queues have an allowance of 1 MiB each.
-    assert_eq!(passed_count, 15);
+    // The two blocked queues have 2 MiB each.
+    assert_eq!(passed_count, 31);
+}
+
+#[test]
+fn a_worker_gets_its_turn_before_those_that_waited_without_a_consumer() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 200);
+    review(&mut world);
+    let flood_passes = |world: &mut World| {
+        (10..110).any(|flood| may_publish(world, ConnectionId(flood), "source"))
+    };
+    assert!(!flood_passes(&mut world));
+    review(&mut world);
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "dead", "worker");
+    let has_turn = (0..20).any(|_| {
+        assert!(!flood_passes(&mut world));
+        // The message is larger than an allowance.
+        let passes = may_publish_bytes(&mut world, ConnectionId(9), "source", 1500 << 10);
+        review(&mut world);
+        passes
+    });
+    assert!(has_turn);
+}
+
+#[test]
+fn an_empty_work_queue_stays_blocked_while_its_dead_letters_cross_another_queue() {
+    let mut world = world_with(&["parked"], LOW_DISK);
+    world.declare_dead_lettering("retry", "parked", &[("x-message-ttl", Value::I32(10))]);
+    world.declare_dead_lettering("work", "retry", &[]);
+    world.consume(key(1, 1), "work", "worker");
+    let mut tag = 0;
+    for _ in 0..500 {
+        if may_publish(&mut world, ConnectionId(8), "work") {
+            feed(&mut world, "work", 1);
+            tag += 1;
+            let reject = Request::Reject {
+                delivery_tag: DeliveryTag(tag),
+                multiple: false,
+                requeue: false,
+                method: Rejection::Reject,
+            };
+            world.request(key(1, 1), reject);
+        }
+        world.tick(20);
+        review(&mut world);
+    }
+    assert!(tag < 120, "{tag}");
 }
 
 #[test]

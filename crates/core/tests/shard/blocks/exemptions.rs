@@ -135,33 +135,33 @@ fn a_worker_with_a_second_connection_continues_and_the_flood_does_not() {
                 finished_count += 1;
             }
         }
-        assert_eq!(flooded_count, 1, "{quota:?}");
+        assert_eq!(flooded_count, 0, "{quota:?}");
         assert!(finished_count > 200, "{quota:?}: {finished_count}");
     }
 }
 
 #[test]
-fn copies_for_a_short_queue_stop_one_allowance_beyond_the_highest_excess() {
+fn at_the_highest_excess_a_short_queue_takes_copies_unless_it_passes_them_on() {
     let mut world = world_with(&["short", "backlog"], Pressure::default());
+    world.declare_dead_lettering("retry", "backlog", &[("x-message-ttl", Value::I32(10))]);
     world.shard.set_quota(Some(1 << 20));
     feed(&mut world, "backlog", 16);
     review(&mut world);
-    let publish = PublishRef {
-        exchange: b"",
-        routing_key: b"short",
-        mandatory: false,
-        properties: &[0, 0],
-        body: Body::Whole(&[]),
-    };
-    let stopping_excess_mib = (1..100).find(|_| {
-        feed(&mut world, "backlog", 16);
+    feed(&mut world, "backlog", 100 * 16);
+    for (queue, stops_copies) in [("short", false), ("retry", true), ("backlog", true)] {
+        let publish = PublishRef {
+            exchange: b"",
+            routing_key: queue.as_bytes(),
+            mandatory: false,
+            properties: &[0, 0],
+            body: Body::Whole(&[]),
+        };
         let connection = key(1, 1).connection;
         let block = world
             .shard
             .find_publish_block(connection, (&publish).into());
-        block.unwrap().stops_copies
-    });
-    assert_eq!(stopping_excess_mib, Some(64));
+        assert_eq!(block.unwrap().stops_copies, stops_copies, "{queue}");
+    }
 }
 
 #[test]
@@ -241,6 +241,19 @@ fn the_quota_spares_consumed_results_while_workers_hold_tasks() {
     world.set("p", "results", &[("max-length", Value::I64(4)), exchange]);
     feed(&mut world, "results", 1);
     assert!(!is_spared(&mut world), "its dead letters do");
+}
+
+#[test]
+fn the_quota_spares_consumed_results_of_a_worker_that_holds_no_task() {
+    let mut world = world_with(&["tasks", "results"], Pressure::default());
+    world.shard.set_quota(Some(4 << 20));
+    feed(&mut world, "tasks", 70);
+    world.consume(key(1, 1), "results", "collector");
+    review(&mut world);
+    assert!(!may_publish(&mut world, ConnectionId(9), "results"));
+    take(&mut world, "tasks", 1);
+    review(&mut world);
+    assert!(may_publish(&mut world, ConnectionId(9), "results"));
 }
 
 #[test]
