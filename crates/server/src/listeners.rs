@@ -16,6 +16,8 @@ use crate::serving::Serving;
 
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
+    /// Why Unix sockets could not be bound.
+    socket_errors: Vec<String>,
     /// The rules that restrict MQTT clients' access to topics, if any are configured.
     topic_rules: Option<Arc<TopicRules>>,
 }
@@ -33,6 +35,7 @@ impl Listeners {
             })
             .collect();
 
+        let mut socket_errors = Vec::new();
         let mut in_order: Vec<_> = bound.iter_mut().collect();
         in_order.sort_by_key(|entry| bind_order(entry.listener.protocol));
         for BoundListener { listener, sockets } in in_order {
@@ -44,12 +47,16 @@ impl Listeners {
                         &format!("starting without the {name} listener"),
                         &[("why", &reason)],
                     );
+                    if listener.address.socket_path().is_some() {
+                        socket_errors.push(reason);
+                    }
                 }
                 Err(reason) => return Err(reason),
             }
         }
         Ok(Self {
             bound,
+            socket_errors,
             topic_rules: rules,
         })
     }
@@ -79,6 +86,7 @@ impl Listeners {
 
     /// Starts accepting connections.
     pub(crate) fn serve(self, admin: &http::Admin, api: &axum::Router) -> Serving {
+        admin.node.unapplied_configuration.lock().socket_errors = self.socket_errors;
         Serving::start(admin, api, self.bound, self.topic_rules.as_ref())
     }
 }

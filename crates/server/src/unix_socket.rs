@@ -3,13 +3,18 @@
 //! A connection only reads and writes its socket, and ignores the failure of a TCP option. It therefore
 //! gets the socket as a [`TcpStream`], which spares every other connection a further kind of stream.
 
+use std::fs::Permissions;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tokio::net::{TcpStream, UnixListener, UnixStream};
+
+/// As in mosquitto, the server's user and group may connect.
+const MODE: u32 = 0o770;
+const BACKLOG: u32 = 1024;
 
 /// A listening socket, whose file is removed when it is dropped.
 pub(crate) struct UnixSocket {
@@ -23,8 +28,12 @@ impl UnixSocket {
         if is_abandoned(path).await {
             std::fs::remove_file(path)?;
         }
+        let socket = tokio::net::UnixSocket::new_stream()?;
+        socket.bind(path)?;
+        // Nobody can connect before `listen`, so the umask admits nobody either.
+        std::fs::set_permissions(path, Permissions::from_mode(MODE))?;
         Ok(Self {
-            listener: UnixListener::bind(path)?,
+            listener: socket.listen(BACKLOG)?,
             path: path.to_owned(),
         })
     }

@@ -15,6 +15,7 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
         missing_cluster_finding(node),
         definitions_finding(&unapplied.skipped_definitions),
         unapplied.definitions_error.as_deref().map(import_finding),
+        socket_finding(&unapplied.socket_errors),
         password_file_finding(node.users.table().unusable_hash_count()),
         dynamic_security_finding(node.users.table().skipped_entries()),
         unapplied.reload_error.as_deref().map(reload_finding),
@@ -68,6 +69,16 @@ fn import_finding(reason: &str) -> Finding {
     );
     let fix = "Correct the file, and restart the node.";
     Finding::new(Kind::NotApplied, "definitions", text, fix.to_owned()).serious_if(true)
+}
+
+fn socket_finding(errors: &[String]) -> Option<Finding> {
+    let text = format!(
+        "The server has started without {}: {}.",
+        format_count(errors.len() as u64, "Unix socket"),
+        errors.first()?
+    );
+    let fix = "Correct the path or its directory, and restart the server.";
+    Some(Finding::new(Kind::NotApplied, "mqtt_listeners", text, fix.to_owned()).serious_if(true))
 }
 
 fn password_file_finding(count: usize) -> Option<Finding> {

@@ -154,6 +154,11 @@ struct Layers {
     notices: Vec<Notice>,
 }
 
+/// Every initialised data directory contains the file `format`.
+fn has_data(directory: &Path) -> bool {
+    directory.join("format").exists()
+}
+
 impl Layers {
     /// Adds the settings file, if there is one, and returns its format. For `rabbitmq.conf`, this
     /// also adds the `RABBITMQ_*` variables.
@@ -164,7 +169,11 @@ impl Layers {
     ) -> Result<Format, ConfigError> {
         let explicit_path = sources.explicit_file();
         let uses_rabbitmq_path = explicit_path.is_none();
-        let Some(path) = explicit_path.or_else(|| rabbitmq::config_file(environment)) else {
+        let path = match explicit_path {
+            Some(path) => Some(path),
+            None => rabbitmq::config_file(environment)?,
+        };
+        let Some(path) = path else {
             return Ok(Format::Toml);
         };
 
@@ -209,6 +218,12 @@ impl Layers {
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
 
+        if let Some(directory) = &layer.default_data_dir
+            && !self.places.contains_key("data_dir")
+            && !has_data(&self.settings.data_dir)
+        {
+            table.insert("data_dir".into(), directory.display().to_string().into());
+        }
         self.add_fallbacks(layer.fallback, &mut table);
 
         self.add_plugin_listeners(&layer.plugin_ports, &mut table);
@@ -229,8 +244,7 @@ impl Layers {
     fn add_fallbacks(&mut self, fallbacks: Table, table: &mut Table) {
         for (key, value) in fallbacks {
             // A `RABBITMQ_*` variable must not switch the server from a directory with data to one
-            // without. Every initialised data directory contains the file `format`.
-            let has_data = |directory: &Path| directory.join("format").exists();
+            // without.
             let abandons_data = key == "data_dir"
                 && has_data(&self.settings.data_dir)
                 && !has_data(Path::new(value.as_str().unwrap_or_default()));

@@ -12,6 +12,10 @@ use super::protocols::{LISTENERS, built_in_listener};
 use super::rules::{Rule, rule_for_setting};
 use super::{Address, Protocol, Settings};
 
+/// A Unix socket buffers fewer than 300 small writes. A client that has more to acknowledge could block
+/// in a write, while the server waits for it to read.
+const UNIX_IN_FLIGHT_MAX: u16 = 100;
+
 /// One listener, with the settings that apply to it.
 #[derive(Clone, Debug)]
 pub struct Listener {
@@ -118,7 +122,7 @@ fn listener_from_table(common: &Settings, name: &str, table: &Table) -> Result<L
             .iter()
             .filter_map(|(key, value)| Some((overridden_setting(key)?, value.clone()))),
     );
-    let settings = Settings::from_table(merged).map_err(|error| error.message().to_owned())?;
+    let mut settings = Settings::from_table(merged).map_err(|error| error.message().to_owned())?;
     settings.check().map_err(|error| error.message)?;
 
     let text = |key| table.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -130,11 +134,15 @@ fn listener_from_table(common: &Settings, name: &str, table: &Table) -> Result<L
     } else {
         None
     };
+    let address = Address::parse_with_socket_path(text("address"))?;
+    if address.socket_path().is_some() {
+        settings.mqtt_in_flight_max = settings.mqtt_in_flight_max.min(UNIX_IN_FLIGHT_MAX);
+    }
     Ok(Listener {
         name: name.to_owned(),
         scope: scope.unwrap_or_default().to_owned(),
         mount_point: text("mount_point").to_owned(),
-        address: Address::parse_with_socket_path(text("address"))?,
+        address,
         protocol: if text("transport") == "websocket" {
             Protocol::MqttWs
         } else {

@@ -140,6 +140,8 @@ pub struct Login {
     pub version: Version,
     /// The client identifier, which the server may have assigned.
     pub client_id: Bytes,
+    /// The identifier that the user name has replaced, except in a renewal.
+    pub replaced_client_id: Option<Bytes>,
     /// The user name from CONNECT. Without it and without [`Login::step`], the client is anonymous.
     pub user: Option<Bytes>,
     /// The password from CONNECT.

@@ -9,4 +9,6 @@ pub struct UnappliedConfiguration {
     pub reload_error: Option<String>,
     /// Why a cluster member has imported none of its definitions.
     pub definitions_error: Option<String>,
+    /// Why the start has left out Unix sockets.
+    pub socket_errors: Vec<String>,
 }

@@ -176,8 +176,11 @@ async fn check_credentials(
 
     let reloadable = service.reloadable_settings();
     if service.protocol != Protocol::Resp
+        && !login.is_renewal
         && !login
-            .client_id
+            .replaced_client_id
+            .as_ref()
+            .unwrap_or(&login.client_id)
             .starts_with(reloadable.client_id_prefix.as_bytes())
     {
         return Err(LoginRefusal {

@@ -46,6 +46,7 @@ impl Connection {
 
         let (user, password) = credentials.unzip();
         let login = Login {
+            replaced_client_id: None,
             version: Version::V5,
             client_id: self.client.id.clone(),
             user,

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import socket
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -44,6 +45,24 @@ def test_the_user_name_replaces_the_identifier(here):
         assert connect(port, "a")[1] == 5
         logins = ("a", "ada"), ("b", "ada"), ("a", "bob")
         assert [connect(port, name, user=user, clean=False) for name, user in logins] == [(0, 0), (1, 0), (0, 0)]
+
+
+def test_the_prefix_applies_to_the_identifier_that_the_user_name_replaces(here):
+    here.write("mosquitto.conf", "clientid_prefixes t-\n" + ANONYMOUS + "use_username_as_clientid true\n")
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert [connect(ports["mqtt"], name, user=user)[1] for name, user in (("t-1", "a"), ("1", "t-a"))] == [0, 5]
+
+
+@pytest.mark.parametrize(("main", "included", "code"), [
+    ("listener 0 127.0.0.1\n{include}", "allow_anonymous true", 5),
+    ("{include}allow_anonymous true", "listener 0 127.0.0.1", 5),
+    ("listener 0 127.0.0.1\n{include}allow_anonymous true", "listener 0 127.0.0.2", 0)])
+def test_allow_anonymous_applies_to_no_listener_of_another_file(here, main, included, code):
+    (here.path / "conf.d").mkdir()
+    here.write("conf.d/a.conf", included)
+    here.write("mosquitto.conf", "per_listener_settings true\n" + main.format(include="include_dir conf.d\n"))
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert connect(ports["mqtt"], "a")[1] == code
 
 
 def test_the_last_password_of_a_user_applies(here):
@@ -121,8 +140,11 @@ def test_a_unix_socket_has_its_own_access_and_replaces_only_an_abandoned_socket(
         other.write_text("kept")
         local = f"listener 0 {path}\nallow_anonymous true\nlistener 0 {other}\n"
         here.write("mosquitto.conf", f"per_listener_settings true\n{local}listener 0 127.0.0.1\n")
-        with here.server("--config", "mosquitto.conf") as ports:
+        with here.server("--config", "mosquitto.conf", MENZIL_DATA_DIR=folder + "/data") as ports:
             assert connect(ports["mqtt"], "remote")[1] == 5
+            assert path.stat().st_mode & 0o777 == 0o770
+            doctor = [here.command()["args"][0], "doctor", "--data-dir", folder + "/data"]
+            assert "without 1 Unix socket" in subprocess.run(doctor, capture_output=True, text=True).stdout
             subscriber, publisher = connect_to_path(path, "a"), connect_to_path(path, "b")
             subscriber.subscribe(("t", 1))
             publisher.publish("t", bytes(1 << 20), 1)

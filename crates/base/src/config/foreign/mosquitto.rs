@@ -147,6 +147,13 @@ fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(),
         out.report_ignored(&entry, "Menzil always stores what it acknowledges");
     }
     let Some(entry) = entries.take("persistence_location") else {
+        if let Some(file) = entries
+            .get("persistence_file")
+            .map(|entry| Path::new(&entry.value))
+            && file.is_absolute()
+        {
+            out.default_data_dir = Some(file.with_file_name("menzil"));
+        }
         return Ok(());
     };
     let location = Path::new(&entry.value);

@@ -123,13 +123,30 @@ const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
     ("web_stomp.use_http_auth", "stomp_ws_http_auth", Conversion::Boolean),
 ];
 
+const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
+
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
-pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<PathBuf> {
+/// `rabbitmq-env.conf` can replace the default path.
+pub(in crate::config) fn config_file(
+    environment: Environment<'_>,
+) -> Result<Option<PathBuf>, ConfigError> {
+    let Some(path) = named_config_file(environment) else {
+        return Ok(None);
+    };
+    if path != Path::new(DEFAULT_FILE) {
+        return Ok(Some(path));
+    }
+    let mut variables = variables::with_env_file(&path, environment)?;
+    variables.retain(|(name, value)| name == "RABBITMQ_CONFIG_FILE" && value != DEFAULT_FILE);
+    Ok(named_config_file(Environment(&variables)).or(Some(path)))
+}
+
+fn named_config_file(environment: Environment<'_>) -> Option<PathBuf> {
     // `RABBITMQ_CONFIG_FILES` names additional files. If only that variable is set, the main file
     // has RabbitMQ's default path.
     let Some(name) = environment.get("RABBITMQ_CONFIG_FILE") else {
         let has_extra_files = environment.get("RABBITMQ_CONFIG_FILES").is_some();
-        return has_extra_files.then(|| PathBuf::from("/etc/rabbitmq/rabbitmq.conf"));
+        return has_extra_files.then(|| PathBuf::from(DEFAULT_FILE));
     };
     let path = Path::new(name);
     let is_complete = path.is_file() || path.extension().is_some();

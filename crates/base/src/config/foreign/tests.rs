@@ -292,6 +292,29 @@ fn keys_without_effect_are_reported_once() {
 }
 
 #[test]
+fn the_scope_of_a_unix_socket_does_not_depend_on_its_place() {
+    let scope = |earlier: &str| {
+        let text = format!(
+            "per_listener_settings true\nlistener 1\n{earlier}listener 0 a.sock\nacl_file a"
+        );
+        let (settings, _) = load(&[("mosquitto.conf", &text)], "").unwrap();
+        let listeners = settings.listeners().unwrap();
+        let mut sockets = listeners.into_iter();
+        sockets
+            .find(|one| one.address.to_string() == "unix:./a.sock")
+            .unwrap()
+            .scope
+    };
+    assert_eq!(scope(""), scope("listener 0 b.sock\nacl_file b\n"));
+}
+
+#[test]
+fn an_absolute_persistence_file_selects_the_data_directory() {
+    let (settings, _) = load(&[("mosquitto.conf", "persistence_file /volume/m.db")], "").unwrap();
+    assert_eq!(settings.data_dir.to_str(), Some("/volume/menzil"));
+}
+
+#[test]
 fn an_unusable_listener_costs_only_itself() {
     let text = "allow_anonymous true\ntls_version tlsv1.2\nprotocol mqtt\nlistener 1\n\
                 listener 2\ncertfile c\nkeyfile k\nuse_identity_as_username true\nlistener 0 m.sock";

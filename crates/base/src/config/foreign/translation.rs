@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 
 use toml::{Table, Value};
 
@@ -46,6 +47,8 @@ pub(in crate::config) struct Translation {
     pub(in crate::config) table: Table,
     /// Settings that apply only if the settings file does not have them.
     pub(in crate::config) fallback: Table,
+    /// It replaces the default of `data_dir`, unless that directory has data.
+    pub(in crate::config) default_data_dir: Option<PathBuf>,
     /// The file and line, or the variable, from which each setting comes.
     pub(in crate::config) places: BTreeMap<String, String>,
     pub(in crate::config) notices: Vec<Notice>,

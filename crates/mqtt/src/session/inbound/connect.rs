@@ -28,6 +28,8 @@ use crate::session::keep_alive_timeout_ms;
 pub(super) struct PendingConnect {
     /// The request that opens the session in the core once the client is accepted.
     pub(super) open_request: SessionOpen,
+    /// The identifier that the user name has replaced.
+    replaced_client_id: Option<Bytes>,
     /// CONNACK's properties so far.
     properties: PropertyList,
     pub(super) topic_alias_max: u16,
@@ -97,6 +99,7 @@ impl Inbound {
             return;
         };
         self.client_id = client_id;
+        let mut replaced_client_id = None;
         if self.config.uses_user_as_client_id {
             let is_text = |user: &&[u8]| !user.is_empty() && str::from_utf8(user).is_ok();
             let user = self
@@ -112,7 +115,10 @@ impl Inbound {
                 );
                 return;
             };
-            self.client_id = Bytes::copy_from_slice(user);
+            replaced_client_id = Some(std::mem::replace(
+                &mut self.client_id,
+                Bytes::copy_from_slice(user),
+            ));
         }
         if let Some(will) = &connect.will
             && let Err(fault) = self.check_will(will)
@@ -121,7 +127,9 @@ impl Inbound {
             return;
         }
 
-        self.pending_connect = Some(Box::new(self.build_pending_connect(connect)));
+        self.pending_connect = Some(Box::new(
+            self.build_pending_connect(connect, replaced_client_id),
+        ));
         let method = connect.properties.bytes(PropertyId::AuthenticationMethod);
         self.rules.has_auth = method.is_some();
         let data = connect.properties.bytes(PropertyId::AuthenticationData);
@@ -144,6 +152,8 @@ impl Inbound {
         out.action(Action::Authenticate(Box::new(Login {
             version: self.version,
             client_id: self.client_id.clone(),
+            replaced_client_id: pending_connect
+                .and_then(|pending| pending.replaced_client_id.clone()),
             user: pending_connect.and_then(|pending_connect| pending_connect.user.clone()),
             password: pending_connect.and_then(|pending_connect| pending_connect.password.clone()),
             step,
@@ -187,7 +197,11 @@ impl Inbound {
         Ok(())
     }
 
-    fn build_pending_connect(&self, connect: &Connect<'_>) -> PendingConnect {
+    fn build_pending_connect(
+        &self,
+        connect: &Connect<'_>,
+        replaced_client_id: Option<Bytes>,
+    ) -> PendingConnect {
         let config = &self.config;
         let expiry = requested_expiry(connect).min(config.session_expiry_max_s);
         let keep_alive_s = self.effective_keep_alive(connect);
@@ -198,6 +212,7 @@ impl Inbound {
         let receive_max = u16_property(connect, PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
         let topic_alias_max = u16_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
         PendingConnect {
+            replaced_client_id,
             // `accept_client` fills in the user and the permissions after authentication.
             open_request: SessionOpen {
                 repeats_refused: connect.repeats_refused(),

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 
+use sha2::{Digest as _, Sha256};
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
@@ -280,9 +281,11 @@ impl Listener {
         self.options.get(key).and_then(Value::as_bool) == Some(true)
     }
 
+    /// Sessions store this name, so it must not depend on the listener's place in the file.
     fn table_name(&self) -> String {
         if self.is_unix_socket() {
-            return "socket".to_owned();
+            let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(&self.address));
+            return format!("socket_{:08x}", u32::from_be_bytes([a, b, c, d]));
         }
         let port = self.address.rsplit(':').next().unwrap_or_default();
         format!("port_{port}")

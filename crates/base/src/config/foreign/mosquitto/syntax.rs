@@ -25,8 +25,10 @@ pub(super) struct File {
     pub(super) default_listener: Entries,
     /// The options of each `listener` section, including the `listener` line itself.
     pub(super) listeners: Vec<Entries>,
-    /// Whether listener options now belong to the last of `listeners`.
-    is_in_listener: bool,
+    /// The index in `listeners` to which listener options now belong.
+    current_index: Option<usize>,
+    /// Whether the file that is being read has begun that section, or that of the default listener.
+    has_own_section: bool,
     /// The value of `per_listener_settings`: whether each listener has its own security options.
     is_per_listener: bool,
     /// The line that loads the dynamic security plugin, until its file is named.
@@ -49,10 +51,18 @@ pub(super) fn read_all(
         let mut included = files_with_suffix(Path::new(&entry.path()), ".conf")
             .map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
         included.sort_by_key(|path| path.to_string_lossy().to_lowercase());
+        let main_index = file.current_index;
+        let has_main_section = file.has_own_section;
         for path in included {
+            file.has_own_section = false;
             for entry in parse_entries(&path, &Text::decode(&read(&path)?))? {
                 file.add(entry, out)?;
             }
+        }
+        // As in mosquitto, the main file continues its own section.
+        file.has_own_section = has_main_section;
+        if has_main_section {
+            file.current_index = main_index;
         }
     }
     file.check_dynamic_security()?;
@@ -103,7 +113,7 @@ impl File {
 
         // This key can be repeated, so its values are joined.
         if entry.key == "websockets_origin"
-            && let Some(earlier) = self.listeners.last().and_then(|last| last.get(&entry.key))
+            && let Some(earlier) = self.current_listener().get(&entry.key)
         {
             entry.value = format!("{} {}", earlier.value, entry.value);
         }
@@ -112,11 +122,13 @@ impl File {
             ("listener", _) => {
                 let mut listener = Entries::default();
                 listener.insert(entry);
+                self.current_index = Some(self.listeners.len());
+                self.has_own_section = true;
                 self.listeners.push(listener);
-                self.is_in_listener = true;
             }
             ("port" | "bind_address", _) => {
-                self.is_in_listener = false;
+                self.current_index = None;
+                self.has_own_section = true;
                 self.default_listener.insert(entry);
             }
             ("per_listener_settings", _) => self.is_per_listener = entry.parse_boolean()?,
@@ -165,6 +177,12 @@ impl File {
             (_, Scope::Security) if !self.is_per_listener => {
                 add_without_replacing_file(&mut self.global, entry)?;
             }
+            // Mosquitto applies no key to the listener of another file. Menzil does, unless it admits clients.
+            ("allow_anonymous" | "listener_allow_anonymous", _)
+                if !self.has_own_section && self.current_index.is_some() && !entry.is_false() =>
+            {
+                out.report_ignored(&entry, "no `listener` precedes it in its file");
+            }
             (_, Scope::Global) => self.global.insert(entry),
             (_, Scope::Listener | Scope::Security) => {
                 add_without_replacing_file(self.current_listener(), entry)?;
@@ -175,10 +193,9 @@ impl File {
 
     /// The options of the listener that is being read.
     fn current_listener(&mut self) -> &mut Entries {
-        match self.listeners.last_mut() {
-            Some(listener) if self.is_in_listener => listener,
-            Some(_) | None => &mut self.default_listener,
-        }
+        self.current_index
+            .and_then(|index| self.listeners.get_mut(index))
+            .unwrap_or(&mut self.default_listener)
     }
 
     /// Adds the entry that names the file of the preceding dynamic security plugin.

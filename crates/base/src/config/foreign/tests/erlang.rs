@@ -15,6 +15,25 @@ fn assert_equivalent(terms: &str, keys: &str) {
 }
 
 #[test]
+fn terms_with_other_names_apply_as_their_keys() {
+    assert_equivalent(
+        r#"[{rabbit, [{product_name, "Mq"}, {quorum_queues_enabled, false},
+             {permit_deprecated_features, #{global_qos => false}}]},
+            {rabbitmq_management, [{strict_transport_security, "max-age=1"}]}]."#,
+        "product.name = Mq\nqueue_types.quorum.enabled = false\n\
+         deprecated_features.permit.global_qos = false\nmanagement.hsts.policy = max-age=1",
+    );
+    assert_equivalent(
+        r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_oauth2]}]},
+            {rabbitmq_auth_backend_oauth2, [{extra_scopes_source, <<"roles">>},
+             {scope_aliases, #{<<"admin">> => [<<"a">>, <<"b">>], <<"api://x">> => [<<"c">>]}}]}]."#,
+        "auth_backends.1 = rabbit_auth_backend_oauth2\nauth_oauth2.additional_scopes_key = roles\n\
+         auth_oauth2.scope_aliases.admin = a b\n\
+         auth_oauth2.scope_aliases.1.alias = api://x\nauth_oauth2.scope_aliases.1.scope = c",
+    );
+}
+
+#[test]
 fn terms_apply_as_their_keys() {
     assert_equivalent(
         r#"[{rabbit, [{heartbeat, 0}, {max_message_size, 1048576}, {consumer_timeout, undefined},

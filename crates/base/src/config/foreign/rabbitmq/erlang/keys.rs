@@ -27,7 +27,18 @@ const RENAMED: &[(&str, &str)] = &[
     ("stomp.default_user.login", "stomp.default_user"),
     ("stomp.default_user.passcode", "stomp.default_pass"),
     ("auth_oauth2.key_config", "auth_oauth2"),
-    ("auth_oauth2.extra_scopes_source", "auth_oauth2.additional_scopes_key"),
+    ("auth_ldap.pool_size", "auth_ldap.connection_pool_size"),
+    ("auth_ldap.ssl_hostname_verification", "auth_ldap.ssl_options.hostname_verification"),
+    ("auth_http.ssl_hostname_verification", "auth_http.ssl_options.hostname_verification"),
+    ("management.strict_transport_security", "management.hsts.policy"),
+    ("permit_deprecated_features", "deprecated_features.permit"),
+    ("classic_queues_enabled", "queue_types.classic.enabled"),
+    ("quorum_queues_enabled", "queue_types.quorum.enabled"),
+    ("stream_queues_enabled", "queue_types.stream.enabled"),
+    ("local_random_exchange_enabled", "exchange_types.local_random.enabled"),
+    ("quorum_relaxed_checks_on_redeclaration", "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration"),
+    ("product_name", "product.name"),
+    ("product_version", "product.version"),
 ];
 
 /// The options that any application can have, with their keys.
@@ -70,6 +81,10 @@ pub(super) fn key_of(prefix: &str, option: &str) -> String {
 }
 
 fn rename(key: String) -> String {
+    // Each resource server can have this option too.
+    if let Some(parent) = key.strip_suffix(".extra_scopes_source") {
+        return format!("{parent}.additional_scopes_key");
+    }
     let renamed = RENAMED.iter().find(|(name, _)| *name == key);
     renamed.map_or(key, |(_, new)| (*new).to_owned())
 }
@@ -112,6 +127,7 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
             .iter()
             .map(|item| signing_key(key, item))
             .collect(),
+        "scope_aliases" => each_item(key, term, scope_alias),
         "ip" => Some(single(key, &host(term)?)),
         // The second item of `{Nodes, disc}` is the type of the node.
         "nodes" => convert_plain(key, term.as_tuple().map_or(Some(term), <[Term]>::first)?),
@@ -169,6 +185,25 @@ fn backend(key: &str, term: &Term) -> Option<Pairs> {
         Some(roles) => named(key, &["authn", "authz"], roles),
         None => Some(single(key, term.as_scalar()?)),
     }
+}
+
+/// Converts `Alias => Scopes`, where the scopes are a list or one text.
+fn scope_alias(key: &str, item: &Term) -> Option<Pairs> {
+    let [alias, scopes] = item.as_tuple()? else {
+        return None;
+    };
+    let scopes: Vec<_> = match scopes.as_scalar() {
+        Some(text) => vec![text],
+        None => scopes
+            .as_list()?
+            .iter()
+            .map(Term::as_scalar)
+            .collect::<Option<_>>()?,
+    };
+    Some(vec![
+        (format!("{key}.alias"), alias.as_scalar()?.to_owned()),
+        (format!("{key}.scope"), scopes.join(" ")),
+    ])
 }
 
 /// Converts `Id => {Kind, Key}`, where the kind is `pem_file`, `pem`, `json` or `map`.
