@@ -17,7 +17,7 @@ use crate::serving::Serving;
 pub(crate) struct Listeners {
     bound: Vec<BoundListener>,
     /// Why Unix sockets could not be bound.
-    socket_errors: Vec<String>,
+    pub(crate) socket_errors: Vec<String>,
     /// The rules that restrict MQTT clients' access to topics, if any are configured.
     topic_rules: Option<Arc<TopicRules>>,
 }
@@ -86,7 +86,6 @@ impl Listeners {
 
     /// Starts accepting connections.
     pub(crate) fn serve(self, admin: &http::Admin, api: &axum::Router) -> Serving {
-        admin.node.unapplied_configuration.lock().socket_errors = self.socket_errors;
         Serving::start(admin, api, self.bound, self.topic_rules.as_ref())
     }
 }

@@ -156,6 +156,10 @@ impl Server {
         };
 
         // Release the memory that recovery has used, and recheck the stored sessions' permissions.
+        node.unapplied_configuration
+            .lock()
+            .socket_errors
+            .clone_from(&prepared.listeners.socket_errors);
         startup::finish(&node, prepared.listeners.topic_rules());
         warn_about_users(&node);
         let backup_start = menzil_backup::record_start(&node, prepared.directory_contents);

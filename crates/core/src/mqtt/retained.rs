@@ -155,12 +155,7 @@ impl RetainedTopics {
         let block = self.blocks.get(&first)?;
         let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         let mut block = self.blocks.remove(&first)?;
-        let topics = Arc::make_mut(&mut block);
-        let (_, record) = topics.remove(position);
-        // The memory of the retained messages is estimated from their number.
-        if topics.len() < topics.capacity() / 4 * 3 {
-            topics.shrink_to_fit();
-        }
+        let (_, record) = Arc::make_mut(&mut block).remove(position);
         self.insert_block(block);
         self.count -= 1;
         self.bytes -= key.len() as u64;

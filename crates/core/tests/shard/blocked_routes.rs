@@ -223,7 +223,7 @@ fn the_full_session_of_a_waiting_bridge_stops_its_publishers() {
 }
 
 #[test]
-fn the_full_session_of_a_blocked_client_stops_its_publishers_while_it_is_connected() {
+fn the_full_session_of_a_throttled_client_stops_its_publishers_while_it_is_connected() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     let mut clients = Clients::with(settings);
@@ -233,14 +233,8 @@ fn the_full_session_of_a_blocked_client_stops_its_publishers_while_it_is_connect
     world.declare("full");
     flood(world, |world, body| world.publish("", "full", body));
     let full = world.shard.topology().queue(b"full").unwrap();
-    let mut block = world.shard.find_queue_block(full).unwrap();
-    while world
-        .shard
-        .try_pass_block(ConnectionId(2), &block, Some(1 << 20))
-    {
-        world.publish("", "full", &"x".repeat(1 << 20));
-        block = world.shard.find_queue_block(full).unwrap();
-    }
+    let block = world.shard.find_queue_block(full).unwrap();
+    assert!(world.shard.try_pass_block(ConnectionId(2), &block, Some(1)));
     let is_stopped = (0..2000).any(|_| {
         world.publish("amq.topic", "down", "x");
         is_blocked(world, "amq.topic", "down", &Table::empty())

@@ -307,7 +307,7 @@ impl ConnectionHandle {
         }
         let socket = self.socket().ok_or(std::io::ErrorKind::NotConnected)?;
         let address = SocketAddr::try_from(rustix::net::getsockname(socket)?);
-        Ok(address.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
+        Ok(address.unwrap_or_else(|_| (Ipv4Addr::LOCALHOST, 0).into()))
     }
 
     /// The result of the client's TLS handshake.

@@ -58,7 +58,7 @@ pub(super) struct Blocks {
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
-    /// The MQTT sessions whose client or bridge has had to wait with a publish.
+    /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,

@@ -187,12 +187,10 @@ impl Shard {
         if let Some(client) = self.streams.clients.get(&connection) {
             return !client.subscriptions.is_empty() && block.exemption <= Exemption::Acknowledging;
         }
-        let may_pass = self.try_exempt(connection, block, bytes)
-            || self.try_use_stall_credit(connection, block, bytes);
-        if !may_pass {
-            self.record_waiting_session(connection, block, false);
-        }
-        may_pass
+        // A publish that passes is throttled, which also delays the acknowledgements behind it.
+        self.record_waiting_session(connection, block, false);
+        self.try_exempt(connection, block, bytes)
+            || self.try_use_stall_credit(connection, block, bytes)
     }
 
     /// Returns whether the publish passes because it comes from a consumer or from its running task.
