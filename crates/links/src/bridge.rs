@@ -10,6 +10,7 @@ mod outgoing;
 mod overflow;
 mod packets;
 mod relay;
+mod stall;
 mod subscriptions;
 mod task;
 mod topic;

@@ -55,7 +55,7 @@ pub use permit::authorize_definition;
 pub use pump::LOCK_QUEUE_PREFIX;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
-pub use status::{Family, Kind, Link, LinkKey, State, Status};
+pub use status::{BridgeObstacle, Family, Kind, Link, LinkKey, State, Status};
 pub use summary::describe_link_record;
 pub use supervisor::Links;
 pub use upstream::upstream_uri;

@@ -130,6 +130,17 @@ pub enum State {
     Paused,
 }
 
+/// Why a connected bridge does not move all of its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BridgeObstacle {
+    /// This broker blocks its incoming messages.
+    LocalBlock,
+    /// The other broker does not acknowledge its outgoing messages.
+    Stall,
+    /// The other broker has refused one of its subscriptions.
+    Subscription,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     pub state: State,
@@ -137,8 +148,8 @@ pub struct Status {
     pub since_ms: u64,
     /// Why the destination takes no messages now.
     pub blocked_reason: Option<String>,
-    /// Whether `blocked_reason` only reports that a bridge runs without one of its subscriptions.
-    pub lacks_subscription: bool,
+    /// What `blocked_reason` describes, if the link is a bridge.
+    pub bridge_obstacle: Option<BridgeObstacle>,
     /// The text of the latest error, and its time in milliseconds since 1970. The error is kept
     /// after the link has recovered.
     pub last_error: Option<(String, u64)>,

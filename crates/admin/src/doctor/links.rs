@@ -5,7 +5,7 @@
 //! while that user lacks them. A *finding* describes a problem and suggests a fix. [`Host`] is the
 //! virtual host that is being checked.
 
-use menzil_links::{ErrorCause, Family, Link, Links, State};
+use menzil_links::{BridgeObstacle, ErrorCause, Family, Link, Links, State};
 use menzil_model::{Name, Value, text_of};
 use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
@@ -49,6 +49,7 @@ fn link_finding(link: &Link) -> Option<Finding> {
     let name = text_of(key.name.as_bytes());
     let (subject, command) = subject_and_resume_command(link, &name);
     let cause = status.last_error_cause;
+    let obstacle = status.bridge_obstacle;
     let (kind, text, fix) = match (status.state, status.last_error, status.blocked_reason) {
         (State::Paused, ..) => (
             Kind::LinkPaused,
@@ -78,14 +79,22 @@ fn link_finding(link: &Link) -> Option<Finding> {
              the source."
                 .to_owned(),
         ),
-        (State::Running, _, Some(reason)) if status.lacks_subscription => (
+        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::Subscription) => (
             Kind::LinkFailing,
             format!("{subject} runs without a subscription: {reason}."),
             "Allow the subscription on the other broker, or correct its topic line. Until \
              then, messages that match only that line are not kept for the bridge."
                 .to_owned(),
         ),
-        (State::Running, _, Some(reason)) if key.kind.family() == Family::Bridge => (
+        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::Stall) => (
+            Kind::LinkFailing,
+            format!("{subject} moves no outgoing messages: {reason}."),
+            "Find out why that broker blocks publishers. The messages wait here, and so do their \
+             publishers once the bridge's session is three quarters full. Pausing the bridge lets \
+             them continue, but its session then drops messages at its limits."
+                .to_owned(),
+        ),
+        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::LocalBlock) => (
             Kind::LinkFailing,
             format!("{subject} moves no incoming messages: {}.", reason.trim_end_matches('.')),
             "Reduce the backlog that blocks publishers. Incoming messages wait at the other broker, \

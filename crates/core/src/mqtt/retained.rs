@@ -18,6 +18,13 @@ use menzil_model::fact::RetainedRecord;
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;
 
+/// A deletion that leaves fewer topics in a block refills it from the next one. Scattered deletions
+/// thus free whole blocks, whose memory new topics can use.
+const BLOCK_TOPICS_MIN: usize = 112;
+
+/// The approximate bytes that the allocator adds to a topic name.
+const NAME_OVERHEAD_BYTES: u64 = 24;
+
 /// The byte that replaces `/` in a sort key.
 const SEPARATOR: u8 = 0;
 
@@ -38,6 +45,8 @@ pub(crate) struct RetainedTopics {
     count: usize,
     /// The total length of the topic names.
     bytes: u64,
+    /// The number of topics for which the blocks have memory.
+    capacity: usize,
 }
 
 /// The remaining limits of a search for retained messages. A search always advances by at least one
@@ -81,6 +90,12 @@ impl RetainedTopics {
         self.bytes
     }
 
+    /// Returns the approximate memory of the index.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let block_bytes = self.capacity * size_of::<(TopicSortKey, RetainedRecord)>();
+        block_bytes as u64 + self.count as u64 * NAME_OVERHEAD_BYTES + self.bytes
+    }
+
     pub(crate) fn get(&self, topic: &[u8]) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         let (_, block) = self.block_containing(&key)?;
@@ -103,13 +118,12 @@ impl RetainedTopics {
             .or_else(|| self.blocks.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
             self.count_inserted_topic(&key);
-            self.blocks
-                .insert(key.clone(), Arc::new(vec![(key, record)]));
+            self.insert_block(Arc::new(vec![(key, record)]));
             return None;
         };
         // The block is removed and inserted again, because its first topic, which is its key in the
         // map, may change.
-        let mut block = self.blocks.remove(&first)?;
+        let mut block = self.remove_block(&first)?;
         let topics = Arc::make_mut(&mut block);
         let previous = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(position) => {
@@ -138,8 +152,30 @@ impl RetainedTopics {
     /// Inserts a block under its first topic. An empty block is dropped.
     fn insert_block(&mut self, block: SortedTopicBlock) {
         if let Some((first, _)) = block.first() {
+            self.capacity += block.capacity();
             self.blocks.insert(first.clone(), block);
         }
+    }
+
+    fn remove_block(&mut self, first: &[u8]) -> Option<SortedTopicBlock> {
+        let block = self.blocks.remove(first)?;
+        self.capacity -= block.capacity();
+        Some(block)
+    }
+
+    /// Fills a removed block to the size of a new one, with the topics that follow `key`.
+    fn refill(&mut self, topics: &mut Vec<(TopicSortKey, RetainedRecord)>, key: &[u8]) {
+        let after = (Bound::Excluded(key), Bound::Unbounded);
+        let next = self.blocks.range::<[u8], _>(after).next();
+        if let Some(first) = next.map(|(first, _)| first.clone())
+            && let Some(mut next) = self.remove_block(&first)
+        {
+            let count = next.len().min(BLOCK_TOPICS_MAX / 2 - topics.len());
+            topics.reserve_exact(count);
+            topics.extend(Arc::make_mut(&mut next).drain(..count));
+            self.insert_block(next);
+        }
+        topics.shrink_to(BLOCK_TOPICS_MAX / 2);
     }
 
     fn count_inserted_topic(&mut self, key: &[u8]) {
@@ -154,8 +190,12 @@ impl RetainedTopics {
         let first = first.clone();
         let block = self.blocks.get(&first)?;
         let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        let mut block = self.blocks.remove(&first)?;
-        let (_, record) = Arc::make_mut(&mut block).remove(position);
+        let mut block = self.remove_block(&first)?;
+        let topics = Arc::make_mut(&mut block);
+        let (_, record) = topics.remove(position);
+        if (1..BLOCK_TOPICS_MIN).contains(&topics.len()) {
+            self.refill(topics, &key);
+        }
         self.insert_block(block);
         self.count -= 1;
         self.bytes -= key.len() as u64;
@@ -280,6 +320,8 @@ impl RetainedTopics {
             self.bytes
         );
         assert!(topics.is_sorted_by(|a, b| a.0 < b.0));
+        let capacities = self.blocks.values().map(|block| block.capacity());
+        assert_eq!(capacities.sum::<usize>(), self.capacity);
         for (first, block) in &self.blocks {
             assert_eq!(Some(first), block.first().map(|(first, _)| first));
             assert!(block.len() <= BLOCK_TOPICS_MAX);
@@ -431,6 +473,26 @@ mod tests {
             all.sort_by(|a, b| a.0.cmp(&b.0));
             let wanted = model.into_iter().filter(|(topic, _)| matches(filter.as_bytes(), topic));
             prop_assert_eq!(all, wanted.collect::<Vec<_>>(), "{}", filter);
+        }
+    }
+
+    #[test]
+    fn scattered_deletions_free_their_share_of_the_memory() {
+        let topic = |number: u64| format!("t/{:05}", number % 20_000).into_bytes();
+        let mut retained = RetainedTopics::default();
+        for number in 0..20_000 {
+            retained.set(&topic(number), retained_message_at_index(number + 1));
+        }
+        let full_bytes = retained.memory_bytes();
+        for number in 0..10_000 {
+            assert!(retained.remove_topic(&topic(number * 7919)).is_some());
+        }
+        retained.check_invariants();
+        assert!(retained.memory_bytes() < full_bytes / 10 * 6);
+        for number in 10_000..20_000 {
+            let index = number * 7919 % 20_000 + 1;
+            let found = retained.get(&topic(number * 7919));
+            assert_eq!(found, Some(retained_message_at_index(index)));
         }
     }
 

@@ -29,15 +29,17 @@ pub(crate) struct DeliveryControls {
     schedule: Option<DeliverySchedule>,
     /// The unacknowledged entries of a shared subscription that are assigned to offline members.
     offline_assignment_count: u64,
+    /// The unacknowledged deliveries of a shared subscription whose entries were removed before they
+    /// were sent.
+    removed_delivery_count: u64,
 }
 
 impl DeliveryControls {
     pub(super) fn for_settings(settings: &Settings) -> Option<Box<Self>> {
         settings.limits_deliveries().then(|| {
             Box::new(Self {
-                is_paused: false,
                 schedule: settings.delivery_rate.map(DeliverySchedule::new),
-                offline_assignment_count: 0,
+                ..Self::default()
             })
         })
     }
@@ -100,21 +102,36 @@ impl Queue {
         })
     }
 
+    /// Counts a delivery toward `max-unacked` although its entry is removed. Returns false if the queue
+    /// has no such limit.
+    pub(crate) fn try_count_removed_delivery(&mut self) -> bool {
+        match (&mut self.controls, self.settings.unacked_max) {
+            (Some(controls), Some(_)) => {
+                controls.removed_delivery_count += 1;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(crate) fn settle_removed_delivery(&mut self) {
+        if let Some(controls) = &mut self.controls {
+            // The controls may have been replaced since the delivery.
+            controls.removed_delivery_count = controls.removed_delivery_count.saturating_sub(1);
+        }
+    }
+
     fn remaining_unacked(&self) -> u64 {
-        let Some(limit) = self.settings.unacked_max else {
+        let (Some(limit), Some(controls)) = (self.settings.unacked_max, &self.controls) else {
             return u64::MAX;
         };
         // The index counts these entries as unacknowledged, but no client holds them.
         let returned = self.pending_dead_letter_count() + self.deferred_requeue_count();
-        let offline = self
-            .controls
-            .as_ref()
-            .map_or(0, |controls| controls.offline_assignment_count);
         let held = self
             .index
             .unsettled_count()
-            .saturating_sub(returned + offline);
-        limit.saturating_sub(held)
+            .saturating_sub(returned + controls.offline_assignment_count);
+        limit.saturating_sub(held + controls.removed_delivery_count)
     }
 
     /// Returns the control that keeps ready messages waiting. The rate is not the reason if the

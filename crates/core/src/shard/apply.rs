@@ -313,6 +313,7 @@ impl Shard {
                 self.queues
                     .settle_in_shared_queue(shared_entry, RemovalReason::Purged);
             }
+            self.queues.forget_removed_deliveries(id);
         }
         self.queues.over_limit.forget_queue(id);
         self.monitoring.forget_queue(id);

@@ -39,6 +39,7 @@ mod trace;
 mod traffic;
 mod unroutable;
 pub(crate) mod view;
+mod waiting_session;
 mod warning;
 mod work;
 
@@ -193,6 +194,7 @@ impl Monitoring {
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
         self.blocks.waiting_sessions.remove(&id);
+        self.blocks.end_bridge_stall(id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }
@@ -206,7 +208,10 @@ impl Monitoring {
     /// Whether publishing into any backlog is blocked. If so, every publish is observed.
     #[inline]
     pub(crate) fn has_blocks(&self) -> bool {
-        self.is_near_watermark && (self.blocks.blocked_count > 0 || self.quota_block().is_some())
+        self.is_near_watermark
+            && (self.blocks.blocked_count > 0
+                || self.quota_block().is_some()
+                || !self.blocks.bridge_stalls.is_empty())
     }
 
     /// Returns the reason to give to all publishers if the limit `max-bytes` is reached.

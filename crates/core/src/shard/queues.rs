@@ -10,11 +10,11 @@ pub(crate) mod age;
 pub(crate) mod fetch;
 pub(crate) mod length_limit;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::fact::Entry;
-use menzil_model::{Message, QueueId};
+use menzil_model::{Message, QueueId, Sequence};
 
 use self::length_limit::OverLimitQueues;
 use super::ShardSettings;
@@ -85,6 +85,9 @@ pub(crate) struct Queues {
     /// The next deadline of each queue that has one, in order of time.
     pub(crate) timers: BTreeSet<(u64, QueueId)>,
     pub(crate) over_limit: OverLimitQueues,
+    /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
+    /// acknowledged, by the member's session and its entry.
+    pub(crate) removed_deliveries: BTreeMap<(QueueId, Sequence), QueueId>,
     pub(crate) counters: Counters,
     /// Whether the shard is the leader of its cluster replicas; see `Shard::set_replicated`.
     pub(crate) is_replicated: bool,
@@ -119,6 +122,7 @@ impl Queues {
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             over_limit: OverLimitQueues::default(),
+            removed_deliveries: BTreeMap::new(),
             counters: Counters::default(),
             is_replicated: false,
             has_quorum_priorities: true,

@@ -13,8 +13,10 @@ use menzil_node::client::Session;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 
+use super::stall::Stall;
 use super::topic::Route;
 use super::{Bridge, Direction};
+use crate::status::Link;
 
 /// What a bridge knows of its local session from one connection to the next.
 pub(super) struct LocalSession<'a> {
@@ -32,6 +34,7 @@ pub(super) struct LocalSession<'a> {
     pub(super) delays_retained: bool,
     /// The session's count of the QoS 0 messages that it dropped without a connection.
     dropped_offline: u64,
+    pub(super) stall: Option<Stall<'a>>,
 }
 
 impl<'a> LocalSession<'a> {
@@ -48,6 +51,17 @@ impl<'a> LocalSession<'a> {
             is_new: false,
             delays_retained: false,
             dropped_offline: 0,
+            stall: None,
+        }
+    }
+
+    /// Begins a stall, or ends it once the other broker acknowledges and the session has room.
+    pub(super) fn update_stall(&mut self, link: &Link, is_stalled: bool) {
+        if is_stalled {
+            self.stall
+                .get_or_insert_with(|| Stall::begin(self.shard, self.bridge, link));
+        } else {
+            self.stall.take_if(|stall| stall.may_end());
         }
     }
 

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::handshake::Limits;
 use super::packets::{describe_reason, quote_for_error, to_packet_id, topic_name};
+use super::stall::STALL_TIME;
 use super::{Bridge, Direction};
 use crate::end::LinkError;
 use crate::status::Link;
@@ -35,6 +36,8 @@ pub(super) struct OutgoingPublishes<'a> {
     unanswered: BTreeMap<u16, DeliverySummary>,
     /// The messages of QoS 2 that have a PUBREL and no PUBCOMP.
     released: BTreeSet<u16>,
+    /// When the last answer arrived, or a message was sent while none was awaited.
+    progress_at: Instant,
     /// Whether the broker has answered any message on this connection.
     has_answers: bool,
     /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
@@ -67,6 +70,7 @@ impl<'a> OutgoingPublishes<'a> {
             limits,
             unanswered: BTreeMap::new(),
             released: BTreeSet::new(),
+            progress_at: Instant::now(),
             has_answers: false,
             lacks_qos_2: false,
             drop_logged_at: None,
@@ -79,6 +83,17 @@ impl<'a> OutgoingPublishes<'a> {
 
     pub(super) fn awaits_answers(&self) -> bool {
         !self.unanswered.is_empty() || !self.released.is_empty()
+    }
+
+    /// Returns when the broker counts as stalled, unless it answers before.
+    pub(super) fn stalls_at(&self) -> Option<Instant> {
+        self.awaits_answers().then(|| self.progress_at + STALL_TIME)
+    }
+
+    fn record_request(&mut self) {
+        if !self.awaits_answers() {
+            self.progress_at = Instant::now();
+        }
     }
 
     pub(super) fn uses_packet_id(&self, packet_id: u16) -> bool {
@@ -143,6 +158,7 @@ impl<'a> OutgoingPublishes<'a> {
         if !encoded.is_ok_and(|bytes| self.limits.keep_packet_if_fits(out, bytes)) {
             self.discard_oversized(session, &summary);
         } else if needs_ack {
+            self.record_request();
             self.unanswered.insert(delivery.packet_id, summary);
         } else {
             self.link.status.lock().forwarded += 1;
@@ -161,6 +177,7 @@ impl<'a> OutgoingPublishes<'a> {
         if self.limits.qos_max == Qos::ExactlyOnce {
             Packet::PubRel(Ack::success(to_packet_id(packet_id)?))
                 .encode(self.limits.version, out)?;
+            self.record_request();
             self.released.insert(packet_id);
         } else {
             session.send([SessionRequest::Complete { packet_id }]);
@@ -170,6 +187,7 @@ impl<'a> OutgoingPublishes<'a> {
 
     pub(super) fn on_pubcomp(&mut self, session: &Session, packet_id: u16) {
         self.released.remove(&packet_id);
+        self.progress_at = Instant::now();
         session.send([SessionRequest::Complete { packet_id }]);
     }
 
@@ -183,6 +201,7 @@ impl<'a> OutgoingPublishes<'a> {
         let packet_id = ack.packet_id.number();
         let delivery = self.unanswered.remove(&packet_id);
         self.has_answers = true;
+        self.progress_at = Instant::now();
         match &delivery {
             Some(delivery) if ack.reason == ReasonCode::PacketTooLarge => {
                 self.discard_oversized(session, delivery);

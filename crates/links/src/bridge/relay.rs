@@ -27,6 +27,7 @@ use super::local::LocalSession;
 use super::outgoing::{AckKind, OutgoingPublishes};
 use super::overflow::{Admission, Overflow};
 use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
+use super::stall::STALL_REASON;
 use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
@@ -34,7 +35,7 @@ use crate::end::LinkError;
 use crate::memory::{MemoryShare, Pool};
 use crate::pace::Throttle;
 use crate::pump::DisconnectReason;
-use crate::status::{Link, RateSample, State};
+use crate::status::{BridgeObstacle, Link, RateSample, State};
 use crate::task::sleep_until_or_forever;
 
 /// How long a stopping bridge may take to finish the messages in flight and disconnect.
@@ -336,23 +337,40 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Updates the status, and returns when to do so again.
     fn update_status(
-        &self,
+        &mut self,
         sample: &mut RateSample,
         blocked_reason: Option<&str>,
     ) -> Option<Instant> {
         let now = Instant::now();
+        let stalls_at = self.outgoing.stalls_at();
+        let is_stalled = stalls_at.is_some_and(|at| at <= now);
+        let is_sample_due = now >= sample.at + SAMPLE_PERIOD;
+        if is_stalled || is_sample_due {
+            self.local.update_stall(self.link, is_stalled);
+        }
+
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.unanswered_incoming + waiting as u64;
-        let subscription_failure = self.subscriptions.failure_reason();
-        status.lacks_subscription = blocked_reason.is_none() && subscription_failure.is_some();
-        status.blocked_reason = blocked_reason.or(subscription_failure).map(str::to_owned);
-        if now >= sample.at + SAMPLE_PERIOD {
+        let obstacle = if let Some(reason) = blocked_reason {
+            Some((BridgeObstacle::LocalBlock, reason))
+        } else if is_stalled {
+            Some((BridgeObstacle::Stall, STALL_REASON))
+        } else {
+            let failure = self.subscriptions.failure_reason();
+            failure.map(|reason| (BridgeObstacle::Subscription, reason))
+        };
+        status.bridge_obstacle = obstacle.map(|(kind, _)| kind);
+        status.blocked_reason = obstacle.map(|(_, reason)| reason.to_owned());
+        if is_sample_due {
             status.set_rate(sample.forwarded, now - sample.at);
             sample.at = now;
             sample.forwarded = status.forwarded;
         }
-        let is_busy = status.rate > 0 || status.forwarded > sample.forwarded;
+        let is_busy = status.rate > 0
+            || status.forwarded > sample.forwarded
+            || stalls_at.is_some()
+            || self.local.stall.is_some();
         is_busy.then(|| sample.at + SAMPLE_PERIOD)
     }
 

@@ -120,13 +120,17 @@ async fn keep_connected(
                 )
                 .await
             }
-            Err(reason) => reason,
+            Err(reason) => {
+                local.stall = None;
+                reason
+            }
         };
 
         if let DisconnectReason::Failed(error) = &reason {
             let note = if bridge.reconnects {
                 ""
             } else {
+                local.stall = None;
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
             link.fail(error.cause, &format!("{uri}: {}{note}", error.text));

@@ -282,6 +282,29 @@ def test_a_bridge_with_a_clean_session_keeps_blocked_incoming_messages_and_still
     assert Site(edge).bodies("q", len(incoming)) == incoming
 
 
+def test_publishers_wait_for_a_broker_that_acknowledges_nothing(node, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    edge = node("mqtt_session_messages_max = 100\n" + bridge)
+    peer, writer = Peer(listener).answer({RECEIVE_MAX: 1}), edge.mqtt()
+    status(edge, lambda one: one["state"] == "running")
+    writer.publish("out", b"first", 1)
+    assert peer.message().payload == b"first"
+    assert "acknowledges no messages" in status(edge, lambda one: one["blocked"])["blocked"]
+
+    for payload in numbers(0, 200):
+        writer.publish("out", payload, 1, wait=False)
+    until(lambda: [one for one in edge.api().get("connections") if one["state"] == "blocked"])
+    edge.mqtt().publish("other", b"passes", 1)
+
+    # A broker that blocks a client answers no PINGREQ, so the bridge connects again.
+    peer.abort()
+    peer = Peer(listener).answer({RECEIVE_MAX: 1}, present=True)
+    assert peer.payloads(201) == [b"first", *numbers(0, 200)]
+    status(edge, lambda one: not one["blocked"])
+
+
 def test_a_lost_session_is_reported_and_its_packet_identifiers_are_free(scripted):
     edge, listener = scripted("t in 2")
     with neighbours.watcher(edge.address(), "t") as reader:

@@ -98,6 +98,30 @@ def test_a_shared_subscription_obeys_the_controls(broker):
     assert member.payloads(4) == [b"1", b"2", b"3", b"4"]
 
 
+def test_max_unacked_counts_stored_messages_of_qos_2_for_a_clean_member(broker):
+    limit(broker, {"max-unacked": 2})
+    first, sender = mqtt(broker, "first"), mqtt(broker, "sender")
+    first.subscribe(("$share/g/t", 2))
+    queue = path("queues", "/", "mqtt.share/g/t")
+    broker.api("PUT", f"{queue}/pause")
+    for number in range(9):
+        sender.publish("t", b"%d" % number, 2)
+    broker.api("PUT", f"{queue}/resume")
+    assert first.message().payload == b"0"
+    held = first.message()
+    assert broker.api("GET", queue)["messages_ready"] == 7
+
+    first.send_ack(rawmqtt.PUBREC, held.packet_id)
+    first.send_ack(rawmqtt.PUBCOMP, first.ack(rawmqtt.PUBREL).packet_id)
+    assert first.message().payload == b"2"
+    second = mqtt(broker, "second")
+    second.subscribe(("$share/g/t", 2))
+    assert broker.api("GET", queue)["messages_ready"] == 6
+    first.abort()
+    assert [second.message().payload for _ in range(2)] == [b"3", b"4"]
+    assert broker.api("GET", queue)["messages_ready"] == 4
+
+
 def test_a_paused_shared_subscription_outlives_its_last_member(broker):
     member, sender = member_of_group(broker, "member"), mqtt(broker, "sender")
     queue = path("queues", "/", "mqtt.share/g/t")

@@ -147,7 +147,7 @@ pub(super) struct Measurement {
     pub(super) is_offline_session: bool,
     /// Whether the backlog is a stream that is being read.
     pub(super) has_reader: bool,
-    /// Identifies the oldest unsettled entry, if consumers hold unacknowledged deliveries.
+    /// Identifies the oldest delivery on which a consumer may still be working.
     pub(super) oldest_delivery: Option<u64>,
     /// Whether the backlog has reached a limit of its own.
     pub(super) is_at_limit: bool,
@@ -163,7 +163,7 @@ impl Measurement {
         Self {
             message_bytes: bytes,
             disk_bytes: bytes + index_bytes,
-            memory_bytes: index_bytes,
+            memory_bytes: topics.memory_bytes(),
             ..Self::default()
         }
     }
@@ -254,14 +254,22 @@ pub(super) fn message_bytes(queue: &Queue) -> u64 {
 
 fn oldest_delivery(queue: &Queue, has_consumer: bool) -> Option<u64> {
     // A classic queue can have deliveries of `basic.get`.
-    let has_deliveries = (has_consumer || matches!(queue.role, QueueRole::Classic))
-        && queue.index.unsettled_count() > queue.pending_dead_letter_count()
-        && !queue.definition.id.is_backlog();
-    if has_deliveries {
-        queue.index.oldest_unsettled_counter(queue.order)
-    } else {
-        None
+    let may_have_deliveries = has_consumer || matches!(queue.role, QueueRole::Classic);
+    if !may_have_deliveries || queue.definition.id.is_backlog() {
+        return None;
     }
+    if queue.index.unsettled_count() > queue.pending_dead_letter_count() {
+        return queue.index.oldest_unsettled_counter(queue.order);
+    }
+    // A worker that acknowledges first, or not at all, may be working on the last entry that left.
+    let is_taken_from = has_consumer || is_polled(queue);
+    let has_waiting_work = queue.index.ready_count() > 0 && queue.allows_delivery();
+    (is_taken_from && has_waiting_work).then(|| queue.counters.left())
+}
+
+pub(super) fn is_polled(queue: &Queue) -> bool {
+    let counters = &queue.delivery_counters;
+    counters.get + counters.get_no_ack > 0
 }
 
 fn is_at_limit(queue: &Queue) -> bool {

@@ -21,6 +21,7 @@ use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::sharing::Recipients;
 use super::stall::StallCredit;
+use super::waiting_session::{BridgeStall, WaitingSession};
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
 
@@ -60,18 +61,12 @@ pub(super) struct Blocks {
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
     /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
+    /// The sessions of the bridges whose other broker has stopped acknowledging.
+    pub(super) bridge_stalls: BTreeMap<QueueId, BridgeStall>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
     /// Whether a commit has waited for disk space since the last review, which lets it try again.
     pub(super) has_waiting_commit: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WaitingSession {
-    /// The backlog that causes the wait, or `None` for the quota.
-    pub(super) cause: Option<BacklogId>,
-    /// Whether a bridge of this broker uses the session, and so is certain to return.
-    pub(super) is_bridge: bool,
 }
 
 #[derive(Debug)]
@@ -243,6 +238,7 @@ impl Blocks {
     pub(super) fn must_observe(&self) -> bool {
         self.pressure.is_near_limit()
             || self.blocked_count > 0
+            || !self.bridge_stalls.is_empty()
             || self
                 .quota
                 .as_ref()
@@ -585,6 +581,10 @@ impl Blocks {
             self.blocked_count -= 1;
             self.ended_count += 1;
         }
+    }
+
+    pub(super) fn end_bridge_stall(&mut self, session: QueueId) {
+        self.ended_count += u64::from(self.bridge_stalls.remove(&session).is_some());
     }
 
     pub(super) fn forget(&mut self, id: BacklogId) {

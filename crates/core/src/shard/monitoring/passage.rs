@@ -3,12 +3,8 @@
 use menzil_model::fact::Destination;
 use menzil_model::{ConnectionId, QueueId};
 
-use super::backlog::{
-    BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, is_nearly_full,
-};
-use super::blocks::{
-    Block, BlockReason, TrackedBacklog, WaitingSession, block_reason, dead_letter_route,
-};
+use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES};
+use super::blocks::{Block, BlockReason, TrackedBacklog, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
@@ -42,16 +38,33 @@ pub struct PublishBlock {
     /// the virtual host.
     pub stops_copies: bool,
     /// The backlog that uses the space, if there is a single one.
-    cause: Option<BacklogId>,
+    pub(super) cause: Option<BacklogId>,
     /// The blocked backlog for which the dead letters of this one or of its cause wait. Its workers may have to publish
     /// here before either can shrink.
-    awaited: Option<BacklogId>,
-    stall_limit: StallLimit,
+    pub(super) awaited: Option<BacklogId>,
+    pub(super) stall_limit: StallLimit,
     /// What its own consumers may publish once the excess has reached its limit.
-    reserve_bytes: u64,
+    pub(super) reserve_bytes: u64,
 }
 
 impl PublishBlock {
+    /// Returns a block that has no single cause, and gives no turns.
+    pub(super) fn new(reason: BlockReason, full_reason: BlockReason, exemption: Exemption) -> Self {
+        Self {
+            reason,
+            full_reason,
+            is_quota: false,
+            is_subtask: false,
+            has_several_targets: false,
+            stops_copies: false,
+            exemption,
+            cause: None,
+            awaited: None,
+            stall_limit: StallLimit::default(),
+            reserve_bytes: 0,
+        }
+    }
+
     /// Whether the backlog may still grow for connections that must acknowledge.
     pub fn has_exemptions(&self) -> bool {
         self.exemption < Exemption::Nobody
@@ -111,60 +124,6 @@ impl Shard {
             block.cause == Some(BacklogId::Queue(id))
                 || (!block.has_exemptions() && keeps_copies(id))
         })
-    }
-
-    /// Records the block that the next incoming message of a bridge meets.
-    #[doc(hidden)]
-    pub fn set_bridge_block(&mut self, connection: ConnectionId, block: &PublishBlock) {
-        self.record_waiting_session(connection, block, true);
-    }
-
-    pub(crate) fn record_waiting_session(
-        &mut self,
-        connection: ConnectionId,
-        block: &PublishBlock,
-        is_bridge: bool,
-    ) {
-        if let Some(session) = self.session_of_connection(connection)
-            && (block.cause.is_some() || block.is_quota || is_bridge)
-        {
-            let waiting = WaitingSession {
-                cause: block.cause,
-                is_bridge,
-            };
-            self.monitoring
-                .blocks
-                .waiting_sessions
-                .insert(session, waiting);
-        }
-    }
-
-    /// The acknowledgements of a session's outgoing messages can be behind its waiting incoming ones.
-    /// Publishers then wait before the session would drop messages. The last quarter of the session is
-    /// for the consumers that can end the block.
-    fn block_of_waiting_session(&self, id: QueueId) -> Option<PublishBlock> {
-        let waiting = self.monitoring.blocks.waiting_sessions.get(&id)?;
-        if !waiting.is_bridge && Measurement::of(&self.queues.by_id, id).is_offline_session {
-            return None;
-        }
-        let mut block = match &waiting.cause {
-            Some(cause) => self.block_of_backlog(*cause)?,
-            None => self.block_of_quota()?,
-        };
-        let session = self.queues.by_id.get_or_copy(&id)?;
-        block.exemption = if is_nearly_full(&session) {
-            Exemption::Nobody
-        } else {
-            Exemption::Draining
-        };
-        block.awaited = None;
-        block.stall_limit = StallLimit::default();
-        block.reserve_bytes = 0;
-        let is_in_last_quarter = session.would_exceed_length_limit(
-            session.index.ready_count() / 3,
-            session.ready_size_for_limit() / 3,
-        );
-        (is_in_last_quarter || !block.has_exemptions()).then_some(block)
     }
 
     /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by
@@ -274,36 +233,27 @@ impl Shard {
     pub(crate) fn block_of_quota(&self) -> Option<PublishBlock> {
         let (quota, reason) = self.monitoring.blocks.quota.as_ref()?;
         quota.is_reached.then(|| PublishBlock {
-            reason: BlockReason::clone(reason),
-            full_reason: BlockReason::clone(reason),
             is_quota: true,
-            is_subtask: false,
-            has_several_targets: false,
-            stops_copies: false,
-            exemption: quota.excess().exemption(),
-            cause: None,
-            awaited: None,
             stall_limit: quota.stall_limit(),
             reserve_bytes: quota.excess().reserve_bytes(),
+            ..PublishBlock::new(reason.clone(), reason.clone(), quota.excess().exemption())
         })
     }
 
-    fn block_of_backlog(&self, id: BacklogId) -> Option<PublishBlock> {
+    pub(super) fn block_of_backlog(&self, id: BacklogId) -> Option<PublishBlock> {
         let blocks = &self.monitoring.blocks;
         let block = blocks.block_of(id)?;
         let excess = blocks.excess(id)?;
         Some(PublishBlock {
-            reason: BlockReason::clone(&block.reason),
-            full_reason: BlockReason::clone(&block.full_reason),
-            is_quota: false,
-            is_subtask: false,
-            has_several_targets: false,
-            stops_copies: false,
-            exemption: excess.exemption(),
             cause: Some(block.cause),
             awaited: blocks.awaited_by_block(id),
             stall_limit: excess.stall_limit(),
             reserve_bytes: excess.reserve_bytes(),
+            ..PublishBlock::new(
+                block.reason.clone(),
+                block.full_reason.clone(),
+                excess.exemption(),
+            )
         })
     }
 
@@ -312,19 +262,7 @@ impl Shard {
         self.monitoring.blocks.has_waiting_commit = true;
         let reason =
             BlockReason::from("low on disk: the transaction is too large for the remaining space");
-        PublishBlock {
-            full_reason: BlockReason::clone(&reason),
-            reason,
-            is_quota: false,
-            is_subtask: false,
-            has_several_targets: false,
-            stops_copies: false,
-            exemption: Exemption::Nobody,
-            cause: None,
-            awaited: None,
-            stall_limit: StallLimit::default(),
-            reserve_bytes: 0,
-        }
+        PublishBlock::new(reason.clone(), reason, Exemption::Nobody)
     }
 
     /// A backlog has no weight before it grows, so ever new ones could fill the disk or the memory with
@@ -365,19 +303,11 @@ impl Shard {
                 "low on {resource}: many backlogs are using up the space, and {name} has no consumer"
             ))
         };
-        Some(PublishBlock {
-            reason: reason(&name.describe_for_any_user()),
-            full_reason: reason(&name.to_string()),
-            is_quota: false,
-            is_subtask: false,
-            has_several_targets: false,
-            stops_copies: false,
+        Some(PublishBlock::new(
+            reason(&name.describe_for_any_user()),
+            reason(&name.to_string()),
             exemption,
-            cause: None,
-            awaited: None,
-            stall_limit: StallLimit::default(),
-            reserve_bytes: 0,
-        })
+        ))
     }
 
     /// Whether dead letters and due delayed messages must wait before they enter this queue. Those for

@@ -5,7 +5,7 @@
 
 use menzil_model::{Map, QueueId};
 
-use super::backlog::Measurement;
+use super::backlog::{Measurement, is_polled};
 use crate::queue::Queue;
 
 /// What consumers have done between two reviews.
@@ -13,7 +13,7 @@ use crate::queue::Queue;
 pub(super) struct Work {
     /// An estimate of the size of the messages that have left.
     pub(super) freed_bytes: u64,
-    /// For how many reviews the oldest unacknowledged delivery has been the same, or 0 without one.
+    /// For how many reviews the oldest unfinished delivery has been the same, or 0 without one.
     pub(super) unacknowledged_reviews: u32,
 }
 
@@ -67,12 +67,7 @@ impl WorkQueues {
         let measurement = &Measurement::of_queue(queue);
         let previous = self.last_scan.meters.get(&id).copied();
         let bytes = measurement.message_bytes;
-        // A worker holds no delivery between two polls, or if it acknowledges first.
-        let counters = &queue.delivery_counters;
-        let is_worked = measurement.oldest_delivery.is_some()
-            || previous.is_some()
-            || measurement.has_consumer
-            || counters.get + counters.get_no_ack > 0;
+        let is_worked = previous.is_some() || measurement.has_consumer || is_polled(queue);
         if !is_worked || bytes <= self.largest_bytes() / 4 {
             return;
         }

@@ -131,7 +131,8 @@ impl Shard {
         if let Some(session) = self.queues.session_mut(session_ref) {
             session.shared_assignments.remove(&sequence);
         }
-        self.queues.schedule_if_controlled(assignment.group);
+        self.queues
+            .count_removed_delivery(session_ref.id, sequence, assignment.group);
         let fact = Fact::Settled {
             queue: assignment.group,
             ranges: [sequence_range_ignoring_flags(assignment.group_sequence)]
@@ -263,6 +264,7 @@ impl Shard {
         let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
+        self.queues.forget_removed_deliveries(id);
         for filter in self.queues.shared_filters_of_session(id) {
             self.sessions.groups.mark_member_disconnected(&filter, id);
             self.handle_shared_member_change(cx, session_ref, &filter);

@@ -112,6 +112,40 @@ impl Queues {
         });
         if let Some(assignment) = assignment {
             self.settle_in_shared_queue(assignment, why);
+        } else if let Some(group) = self.removed_deliveries.remove(&(id, sequence)) {
+            self.settle_removed_delivery(group);
+        }
+    }
+
+    /// Keeps a member's delivery counted toward `max-unacked` while the group's entry is removed.
+    pub(super) fn count_removed_delivery(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        group: QueueId,
+    ) {
+        if let Some(queue) = self.by_id.get_mut(&group)
+            && queue.try_count_removed_delivery()
+        {
+            self.removed_deliveries.insert((id, sequence), group);
+        }
+    }
+
+    /// Stops counting such deliveries of a member that has disconnected or ended.
+    pub(crate) fn forget_removed_deliveries(&mut self, id: QueueId) {
+        let first = (id, Sequence(0));
+        while let Some((&key, &group)) = self.removed_deliveries.range(first..).next()
+            && key.0 == id
+        {
+            self.removed_deliveries.remove(&key);
+            self.settle_removed_delivery(group);
+        }
+    }
+
+    fn settle_removed_delivery(&mut self, group: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&group) {
+            queue.settle_removed_delivery();
+            self.schedule_queue(group);
         }
     }
 

@@ -278,3 +278,17 @@ fn the_quota_spares_polled_queues_and_short_streams_while_workers_hold_tasks() {
     take(&mut world, "polled", 1);
     assert!(is_spared(&mut world, "polled"));
 }
+
+#[test]
+fn a_worker_that_holds_no_delivery_can_publish_to_its_own_queue() {
+    let mut world = world_with(&["tasks"], LOW_DISK);
+    feed(&mut world, "tasks", 40);
+    take(&mut world, "tasks", 1);
+    let worker = ConnectionId(9);
+    let has_turn = (0..40).any(|_| {
+        review(&mut world);
+        may_publish(&mut world, worker, "tasks")
+    });
+    assert!(world.shard.has_blocks());
+    assert!(has_turn);
+}

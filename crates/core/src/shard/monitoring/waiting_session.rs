@@ -1,0 +1,156 @@
+//! Blocks the publishers of an MQTT session that would drop messages because of a block (ADR 0022).
+//!
+//! The acknowledgements of a session's outgoing messages can be behind its waiting incoming ones, and
+//! the other broker of a bridge can have a block of its own. Publishers then wait once the session is
+//! three quarters full. The last quarter is for consumers, which may be needed to end the block.
+
+use menzil_model::{ConnectionId, QueueId};
+
+use super::backlog::{BacklogId, Measurement, is_nearly_full};
+use super::blocks::{BlockReason, block_reason};
+use super::excess::Exemption;
+use super::passage::PublishBlock;
+use crate::queue::Queue;
+use crate::shard::Shard;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WaitingSession {
+    /// The backlog that causes the wait, or `None` for the quota.
+    cause: Option<BacklogId>,
+    /// Whether a bridge of this broker uses the session, and so is certain to return.
+    is_bridge: bool,
+}
+
+/// Why the publishers of a bridge wait for its other broker.
+#[derive(Debug)]
+pub(super) struct BridgeStall {
+    reason: BlockReason,
+    full_reason: BlockReason,
+}
+
+impl Shard {
+    /// Records the block that the next incoming message of a bridge meets.
+    #[doc(hidden)]
+    pub fn set_bridge_block(&mut self, connection: ConnectionId, block: &PublishBlock) {
+        self.record_waiting_session(connection, block, true);
+    }
+
+    /// Records that the other broker of the bridge `name`, which has the session `client_id`, is
+    /// connected and acknowledges nothing.
+    #[doc(hidden)]
+    pub fn begin_bridge_stall(&mut self, client_id: &[u8], name: &str) {
+        let reason = |bridge: &str| {
+            block_reason(format!(
+                "{bridge} is full, because the other broker takes no messages"
+            ))
+        };
+        if let Some(id) = self.session_id(client_id) {
+            let stall = BridgeStall {
+                reason: reason("the session of an MQTT bridge"),
+                full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
+            };
+            self.monitoring.blocks.bridge_stalls.insert(id, stall);
+            self.monitoring.update_flags();
+        }
+    }
+
+    /// Lets the session of a bridge drop messages at its limits again.
+    #[doc(hidden)]
+    pub fn end_bridge_stall(&mut self, client_id: &[u8]) {
+        if let Some(id) = self.session_id(client_id) {
+            self.monitoring.blocks.end_bridge_stall(id);
+            self.monitoring.update_flags();
+        }
+    }
+
+    /// Whether a session holds more than half of what its limits allow.
+    #[doc(hidden)]
+    pub fn is_session_half_full(&self, client_id: &[u8]) -> bool {
+        self.session_id(client_id)
+            .and_then(|id| self.queues.by_id.get_or_copy(&id))
+            .is_some_and(|session| would_overflow(&session, 1))
+    }
+
+    /// Whether a publish that has waited for a bridge could continue now.
+    pub(super) fn has_stalled_bridge_with_room(&self) -> bool {
+        let mut sessions = self.monitoring.blocks.bridge_stalls.keys();
+        sessions.any(|&id| {
+            self.block_of_bridge_stall(id)
+                .is_none_or(|block| block.has_exemptions())
+        })
+    }
+
+    pub(crate) fn record_waiting_session(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        is_bridge: bool,
+    ) {
+        if let Some(session) = self.session_of_connection(connection)
+            && (block.cause.is_some() || block.is_quota || is_bridge)
+        {
+            let waiting = WaitingSession {
+                cause: block.cause,
+                is_bridge,
+            };
+            self.monitoring
+                .blocks
+                .waiting_sessions
+                .insert(session, waiting);
+        }
+    }
+
+    pub(super) fn block_of_waiting_session(&self, id: QueueId) -> Option<PublishBlock> {
+        self.block_of_incoming_messages(id)
+            .or_else(|| self.block_of_bridge_stall(id))
+    }
+
+    fn block_of_incoming_messages(&self, id: QueueId) -> Option<PublishBlock> {
+        let waiting = self.monitoring.blocks.waiting_sessions.get(&id)?;
+        if !waiting.is_bridge && Measurement::of(&self.queues.by_id, id).is_offline_session {
+            return None;
+        }
+        let block = match &waiting.cause {
+            Some(cause) => self.block_of_backlog(*cause)?,
+            None => self.block_of_quota()?,
+        };
+        let exemption = self.exemption_of_full_session(id, Exemption::Draining)?;
+        Some(PublishBlock {
+            is_quota: block.is_quota,
+            cause: block.cause,
+            ..PublishBlock::new(block.reason, block.full_reason, exemption)
+        })
+    }
+
+    fn block_of_bridge_stall(&self, id: QueueId) -> Option<PublishBlock> {
+        let stall = self.monitoring.blocks.bridge_stalls.get(&id)?;
+        let exemption = self.exemption_of_full_session(id, Exemption::Acknowledging)?;
+        Some(PublishBlock::new(
+            stall.reason.clone(),
+            stall.full_reason.clone(),
+            exemption,
+        ))
+    }
+
+    /// Returns who may still publish to a session, or `None` if all may.
+    fn exemption_of_full_session(
+        &self,
+        id: QueueId,
+        in_last_quarter: Exemption,
+    ) -> Option<Exemption> {
+        let session = self.queues.by_id.get_or_copy(&id)?;
+        if is_nearly_full(&session) {
+            Some(Exemption::Nobody)
+        } else {
+            would_overflow(&session, 3).then_some(in_last_quarter)
+        }
+    }
+}
+
+/// Whether a session would exceed its limits if it grew by its size divided by `divisor`.
+fn would_overflow(session: &Queue, divisor: u64) -> bool {
+    session.would_exceed_length_limit(
+        session.index.ready_count() / divisor,
+        session.ready_size_for_limit() / divisor,
+    )
+}
