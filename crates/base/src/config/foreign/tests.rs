@@ -309,6 +309,25 @@ fn the_scope_of_a_unix_socket_does_not_depend_on_its_place() {
 }
 
 #[test]
+fn the_scopes_of_listeners_with_one_port_do_not_depend_on_their_order() {
+    let first = "listener 1 127.0.0.1\nacl_file /a\n";
+    let second = "listener 1 127.0.0.2\nacl_file /b\n";
+    let scopes = |listeners: String| {
+        let text = format!("per_listener_settings true\n{listeners}");
+        let (settings, _) = load(&[("mosquitto.conf", &text)], "").unwrap();
+        let scoped = settings.scoped_listeners().unwrap().into_iter();
+        let mut scopes: Vec<_> = scoped
+            .map(|one| (one.address.to_string(), one.scope))
+            .collect();
+        scopes.sort();
+        scopes
+    };
+    let in_order = scopes(format!("{first}{second}"));
+    assert_eq!(in_order.len(), 2);
+    assert_eq!(in_order, scopes(format!("{second}{first}")));
+}
+
+#[test]
 fn an_absolute_persistence_file_selects_the_data_directory() {
     let (settings, _) = load(&[("mosquitto.conf", "persistence_file /volume/m.db")], "").unwrap();
     assert_eq!(settings.data_dir.to_str(), Some("/volume/menzil"));

@@ -139,12 +139,16 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
     }
 
     let is_only_listener = listeners.len() == 1;
-    for mut listener in listeners {
+    let table_names: Vec<_> = listeners
+        .iter()
+        .map(|listener| listener.table_name(&listeners))
+        .collect();
+    for (mut listener, table_name) in listeners.into_iter().zip(table_names) {
         // The limit of the only listener becomes the node's limit, unless that is already set.
         if is_only_listener && let Some(limit) = listener.connections_max.take() {
             out.table.entry("connections_max").or_insert(limit.into());
         }
-        listener.add_to_settings(&top_level, out);
+        listener.add_to_settings(table_name, &top_level, out);
     }
     Ok(())
 }
@@ -282,13 +286,32 @@ impl Listener {
     }
 
     /// Sessions store this name, so it must not depend on the listener's place in the file.
-    fn table_name(&self) -> String {
+    fn table_name(&self, all: &[Self]) -> String {
         if self.is_unix_socket() {
-            let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(&self.address));
-            return format!("socket_{:08x}", u32::from_be_bytes([a, b, c, d]));
+            return format!("socket_{}", short_hash(&self.address));
         }
-        let port = self.address.rsplit(':').next().unwrap_or_default();
-        format!("port_{port}")
+        let port = self.port();
+        let has_other_files = |other: &Self| other.port() == port && other.files() != self.files();
+        if all.iter().any(has_other_files) {
+            format!("port_{port}_{}", short_hash(&self.files()))
+        } else {
+            format!("port_{port}")
+        }
+    }
+
+    fn port(&self) -> &str {
+        self.address.rsplit(':').next().unwrap_or_default()
+    }
+
+    /// Returns the listener's own [`ACCESS_OPTIONS`] as text.
+    fn files(&self) -> String {
+        let value = |(_, key)| {
+            self.options
+                .get(key)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        };
+        ACCESS_OPTIONS.map(value).join("\n")
     }
 
     fn checks_no_password(&self) -> bool {
@@ -308,7 +331,7 @@ impl Listener {
     /// Adds the listener to the settings. It uses the built-in setting for its transport, such as
     /// `mqtt_tls`, if that is unused and the listener's options equal `top_level`. Otherwise it
     /// gets a table in `mqtt_listeners`.
-    fn add_to_settings(mut self, top_level: &Table, out: &mut Translation) {
+    fn add_to_settings(mut self, table_name: String, top_level: &Table, out: &mut Translation) {
         let mut name = match (self.is_websocket, self.tls.is_some()) {
             (false, false) => "mqtt",
             (false, true) => "mqtt_tls",
@@ -329,7 +352,7 @@ impl Listener {
         if is_built_in_unused && self.options.is_empty() && !self.is_unix_socket() {
             out.set_derived(&name, self.address);
         } else {
-            let key = unused_table_name(self.table_name(), out);
+            let key = unused_table_name(table_name, out);
             let transport = if self.is_websocket {
                 "websocket"
             } else {
@@ -364,6 +387,11 @@ fn unix_address(listener: &Entry) -> Option<String> {
     }
     let is_host = !resolve(word, 0, |_| true).is_empty();
     (!is_host).then(|| format!("unix:./{word}"))
+}
+
+fn short_hash(text: &str) -> String {
+    let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(text));
+    format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
 }
 
 /// Extends `key` until it is a new name in `mqtt_listeners`.
