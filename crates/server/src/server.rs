@@ -421,9 +421,14 @@ fn warn_about_platform() {
 
 fn warn_about_users(node: &Node) {
     let settings = &node.settings;
-    let allows_anonymous =
-        settings.mqtt_anonymous_user.is_empty() && settings.mqtt_anonymous != Anonymous::Never;
-    let needs_no_users = allows_anonymous || settings.has_certificate_any_user();
+    let allows_anonymous = |settings: &Settings| {
+        settings.mqtt_anonymous_user.is_empty() && settings.mqtt_anonymous != Anonymous::Never
+    };
+    let listeners = settings.listeners().unwrap_or_default();
+    let needs_no_users = listeners
+        .iter()
+        .any(|listener| allows_anonymous(&listener.settings))
+        || settings.has_certificate_any_user();
     if settings.auth_backends != ["internal"] || needs_no_users {
         return;
     }

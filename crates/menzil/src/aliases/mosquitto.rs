@@ -1,10 +1,11 @@
 //! `mosquitto`: the server with mosquitto's flags.
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use menzil_base::text_file::Text;
+use menzil_server::config::{self, Settings};
 
 use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
@@ -51,7 +52,15 @@ pub(super) fn run() -> Result<(), Failure> {
         ..Launcher::default()
     };
     let server_arguments = arguments.to_server_arguments();
-    if arguments.config_file.is_some() {
+    if let Some(file) = &arguments.config_file {
+        if !lacks_data_directory(file, &server_arguments) {
+            return server::run(&server_arguments, &launcher);
+        }
+        let data = tempfile::tempdir().map_err(Failure::new)?;
+        warn(
+            "the working directory is not writable, so the data is kept only until the server stops: set persistence_location to keep it",
+        );
+        launcher.default_variables = vec![("MENZIL_DATA_DIR", data.path().display().to_string())];
         return server::run(&server_arguments, &launcher);
     }
     // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
@@ -89,21 +98,54 @@ impl Arguments {
     fn mqtt_address(&self) -> Option<String> {
         let port = self.port?;
         if self.config_file.as_deref().is_some_and(may_have_listener) {
-            let warning = "-p is ignored: the configuration file has a listener or an include_dir";
-            let _ = writeln!(std::io::stderr(), "menzil: warning: {warning}");
+            warn("-p is ignored: the configuration file has a listener or an include_dir");
             return None;
         }
         Some(format!("127.0.0.1:{port}"))
     }
 }
 
-/// Whether the file defines a listener, or includes other files that might. A read error is ignored
-/// here, because loading the settings reports it.
+/// Whether the file defines a listener, or includes other files that might.
 fn may_have_listener(file: &Path) -> bool {
+    has_line(file, |key, _| {
+        matches!(key, "listener" | "port" | "include_dir")
+    })
+}
+
+/// Whether mosquitto would store nothing, and the default data directory cannot be created.
+fn lacks_data_directory(file: &Path, arguments: &ServerArguments) -> bool {
+    let may_persist = has_line(file, |key, value| {
+        key == "include_dir" || (key == "persistence" && value != "false")
+    });
+    let sources = server::setting_sources(arguments).ok();
+    let settings = sources.and_then(|sources| config::load(&sources).ok());
+    let default = Settings::default().data_dir;
+    !may_persist
+        && settings.is_some_and(|settings| settings.data_dir == default)
+        && default
+            .symlink_metadata()
+            .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        && tempfile::tempfile_in(".").is_err_and(|error| {
+            matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+            )
+        })
+}
+
+/// Whether the key and the first word of its value match on any line. A read error is ignored here,
+/// because loading the settings reports it.
+fn has_line(file: &Path, matches: impl Fn(&str, &str) -> bool) -> bool {
     let bytes = std::fs::read(file).unwrap_or_default();
     let text = Text::decode(&bytes);
-    text.as_str_lossy()
-        .lines()
-        .filter_map(|line| line.split_whitespace().next())
-        .any(|key| matches!(key, "listener" | "port" | "include_dir"))
+    text.as_str_lossy().lines().any(|line| {
+        let mut words = line.split_whitespace();
+        words
+            .next()
+            .is_some_and(|key| matches(key, words.next().unwrap_or_default()))
+    })
+}
+
+fn warn(text: &str) {
+    let _ = writeln!(std::io::stderr(), "menzil: warning: {text}");
 }

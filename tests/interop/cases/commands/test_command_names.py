@@ -275,6 +275,19 @@ def test_mosquitto_without_a_file_opens_one_port_and_keeps_nothing(sh):
     assert not os.path.exists(listeners["data"])
 
 
+def test_mosquitto_without_persistence_starts_in_a_read_only_directory(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    sh.env |= {"MENZIL_AMQP": "off", "MENZIL_HTTP": "off", "MENZIL_METRICS": "off"}
+    file = sh.folder / "mosquitto.conf"
+    command = f"env -C /sys mosquitto -c {file} -p 0"
+    file.write_text("persistence false\n")
+    with sh.server(command, MOSQUITTO_READY) as process:
+        assert os.path.isdir(process.listeners["data"])
+    assert not os.path.exists(process.listeners["data"])
+    file.write_text("persistence true\n")
+    assert "data directory ./data" in sh.run(command, 1).stderr
+
+
 def test_mosquitto_prefers_the_listener_of_its_file(sh):
     (sh.folder / "mosquitto.conf").write_text("listener 18831 127.0.0.1\nallow_anonymous true\n")
     done = sh.run("mosquitto -c mosquitto.conf -p 18832 --test-config")
