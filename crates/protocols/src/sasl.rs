@@ -9,7 +9,9 @@ use menzil_base::config::Settings;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Escaped, Name};
 use menzil_node::auth::access::{Identity, PermissionCheck};
-use menzil_node::auth::login::{login, login_preauthenticated, login_with_certificate};
+use menzil_node::auth::login::{
+    is_login_disabled, login, login_preauthenticated, login_with_certificate,
+};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 
@@ -96,6 +98,9 @@ impl Response {
             Mechanism::Anonymous => {
                 // The configured anonymous user needs no password.
                 return login_preauthenticated(node, user, from, protocol).await;
+            }
+            Mechanism::External if is_login_disabled(node, self.mechanism.name()) => {
+                return Err(LoginRefused::Unproved("the mechanism EXTERNAL is disabled"));
             }
             Mechanism::External => {
                 let certificate = connection.certificate().ok_or(LoginRefused::Credentials)?;

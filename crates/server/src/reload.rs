@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use menzil_base::config::{self, Anonymous, FileKind, Listener, Protocol, Settings, Sources};
 use menzil_base::{log, trial};
+use menzil_node::auth::login;
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
 use menzil_node::driver::reloads::{self, ReloadOutcome, Reloaded};
@@ -174,6 +175,7 @@ async fn try_reload(
     let listeners = applied.reload_listeners(&successions, &reloaded, file);
     applied.check_kept_rules(&settings, &successions, &listeners, file)?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
+    let disabled_logins = login::disabled_logins(&settings)?;
     let tls_names = successors::tls_names(&successions);
     let tls = node.tls.prepare(&settings, &tls_names)?;
     let changes = Changes::between(&node.settings, &settings, &successions, &reloaded);
@@ -182,6 +184,7 @@ async fn try_reload(
 
     // This is the last step that can fail, and the first that changes anything.
     node.users.reload(&settings)?;
+    login::disable_logins(node, disabled_logins);
     node.tls.replace(tls);
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);

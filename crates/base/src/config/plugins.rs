@@ -20,6 +20,18 @@ pub enum Support {
 /// The start of the names of the plugins that `cluster_peers` replaces.
 pub(super) const PEER_DISCOVERY_PREFIX: &str = "rabbitmq_peer_discovery_";
 
+/// The plugins that provide a way to log in, each with its name in the setting `auth_disabled`.
+pub const LOGIN_PLUGINS: [(&str, &str); 4] = [
+    ("rabbitmq_auth_backend_http", "http"),
+    ("rabbitmq_auth_backend_ldap", "ldap"),
+    ("rabbitmq_auth_backend_oauth2", "oauth2"),
+    ("rabbitmq_auth_mechanism_ssl", "EXTERNAL"),
+];
+
+/// The start of the comment that records a disabled one of those. Omitting it from the list is not
+/// enough, because earlier releases used it without being listed.
+pub const DISABLED_COMMENT: &str = "% disabled: ";
+
 const BUILT_IN: &[&str] = &[
     "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_cache",
@@ -112,4 +124,22 @@ pub fn read(path: &Path) -> Result<Option<Vec<String>>, ConfigError> {
         }
     }
     Ok(Some(names))
+}
+
+/// The [`LOGIN_PLUGINS`] that an `enabled_plugins` file records as disabled, unless `enabled` has them.
+pub fn read_disabled(path: &Path, enabled: &[String]) -> Vec<(&'static str, &'static str)> {
+    // `read` reports an unreadable file.
+    let bytes = std::fs::read(path).unwrap_or_default();
+    let text = Text::decode(&bytes);
+    let text = text.as_str_lossy();
+    let is_disabled = |plugin: &str| {
+        let mut recorded = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(DISABLED_COMMENT));
+        recorded.any(|name| name.trim() == plugin) && !enabled.iter().any(|name| name == plugin)
+    };
+    LOGIN_PLUGINS
+        .into_iter()
+        .filter(|(plugin, _)| is_disabled(plugin))
+        .collect()
 }

@@ -493,6 +493,9 @@ declare_settings! {
     /// Authentication backends, tried in order: `internal`, `oauth2`, `http`, `ldap`. In
     /// `ldap+internal`, the first checks the password and the second provides permissions.
     auth_backends: Vec<String> = vec!["internal".to_owned()], Rule::Names;
+    /// The backends that accept no login although they are configured, and `EXTERNAL` for that
+    /// mechanism.
+    auth_disabled: Vec<String> = Vec::new(), Rule::Names, Reloadable;
     /// PEM file of CAs for the backends that have no `ca` of their own. If empty, the system's CAs
     /// are used.
     auth_ca: PathBuf = PathBuf::new(), Rule::Text;

@@ -154,9 +154,19 @@ impl Arguments {
         before: &EnabledPlugins,
         names: &BTreeSet<String>,
     ) -> Result<(), Failure> {
-        let after = before.write(names)?;
+        let named = match &self.verb {
+            Verb::Disable(selection) => selection.plugins.as_slice(),
+            _ => &[],
+        };
+        let after = before.write(names, &before.disabled_after(names, named))?;
         let added: Vec<_> = names.difference(&before.names).collect();
-        let names_before_change = before.names_before_change();
+        let mut names_before_change = before.names_before_change();
+        names_before_change.extend(
+            after
+                .disabled
+                .difference(&before.disabled)
+                .map(|name| (*name).to_owned()),
+        );
         let removed: Vec<_> = names_before_change.difference(names).collect();
         let mut text = String::new();
         for (change, names) in [("enabled", &added), ("disabled", &removed)] {
@@ -185,6 +195,9 @@ impl Arguments {
                     "restart the server to {verb} the listener of {name}"
                 ));
             }
+        }
+        if running.is_none() && after.disabled != before.disabled {
+            warn("reload or restart a running server to change the logins that it accepts");
         }
         for name in &removed {
             if after.state(name) != State::Off {

@@ -18,8 +18,10 @@ use std::sync::Arc;
 
 use menzil_base::Secret;
 use menzil_base::clock::Clock;
+use menzil_base::config::plugins::LOGIN_PLUGINS;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::login::LoginRefused;
+use parking_lot::Mutex;
 
 use crate::auth::access::{Authority, AuthorityKind, Identity};
 use crate::auth::users::Users;
@@ -32,12 +34,15 @@ pub(crate) struct Backends {
     steps: Vec<Step>,
     /// The chain of `http_auth_backends`. If it is empty, HTTP logins use `steps`.
     http_steps: Vec<Step>,
+    /// The current value of `auth_disabled`.
+    disabled: Mutex<Vec<String>>,
     internal: InternalBackend,
     pub(crate) authorization_servers: Vec<AuthorizationServer>,
 }
 
 /// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
 struct Step {
+    entry: String,
     authentication: Box<dyn Backend>,
     /// The backend that provides tags and permissions, if it is a different one.
     authorization: Option<Box<dyn Backend>>,
@@ -116,9 +121,18 @@ impl Backends {
         Ok(Self {
             steps,
             http_steps,
+            disabled: Mutex::new(disabled_logins(settings)?),
             internal,
             authorization_servers: AuthorizationServer::all_from_settings(settings)?,
         })
+    }
+
+    pub(crate) fn set_disabled(&self, names: Vec<String>) {
+        *self.disabled.lock() = names;
+    }
+
+    pub(crate) fn is_disabled(&self, name: &str) -> bool {
+        self.disabled.lock().iter().any(|disabled| disabled == name)
     }
 
     pub(crate) fn rehash_queue(&self) -> &RehashQueue {
@@ -168,6 +182,9 @@ impl Backends {
         };
 
         for step in steps {
+            if step.entry.split('+').any(|name| self.is_disabled(name)) {
+                continue;
+            }
             match step.identify(clock, request).await {
                 Ok(identity) => {
                     self.internal
@@ -199,6 +216,7 @@ impl Step {
             None => (entry, None),
         };
         Ok(Self {
+            entry: entry.to_owned(),
             authentication: new_backend(authentication, settings, internal)?,
             authorization: authorization
                 .map(|name| new_backend(name, settings, internal))
@@ -227,6 +245,17 @@ impl Step {
             .password_fingerprint
             .or(authenticated.password_fingerprint);
         Ok(identity)
+    }
+}
+
+/// Returns `auth_disabled`. A misspelled name is an error, because its logins would continue.
+pub fn disabled_logins(settings: &Settings) -> Result<Vec<String>, String> {
+    let is_known = |name: &&String| LOGIN_PLUGINS.iter().any(|(_, known)| known == name);
+    match settings.auth_disabled.iter().find(|name| !is_known(name)) {
+        Some(name) => Err(format!(
+            "auth_disabled has {name:?}: valid values are oauth2, http, ldap and EXTERNAL"
+        )),
+        None => Ok(settings.auth_disabled.clone()),
     }
 }
 

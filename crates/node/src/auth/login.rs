@@ -12,7 +12,9 @@ use menzil_base::tls::Certificate;
 use menzil_model::Name;
 
 use crate::auth::access::{Identity, certificate_identity};
-pub use crate::auth::backends::{AuthorizationServer, Grant, MqttLoginContext, TokenError, Tokens};
+pub use crate::auth::backends::{
+    AuthorizationServer, Grant, MqttLoginContext, TokenError, Tokens, disabled_logins,
+};
 use crate::auth::backends::{Credential, LoginRequest};
 use crate::auth::users::address_group;
 use crate::driver::Node;
@@ -51,6 +53,16 @@ pub fn authorization_servers(node: &Node) -> &[AuthorizationServer] {
 /// Trusts a key for the tokens of the first resource server, until the node stops.
 pub fn add_signing_key(node: &Node, id: &str, text: &str) -> Result<(), &'static str> {
     node.backends.add_signing_key(id, text)
+}
+
+/// Replaces the backends and mechanisms that accept no login; see [`disabled_logins`].
+pub fn disable_logins(node: &Node, names: Vec<String>) {
+    node.backends.set_disabled(names);
+}
+
+/// Whether `auth_disabled` lists this backend or mechanism.
+pub fn is_login_disabled(node: &Node, name: &str) -> bool {
+    node.backends.is_disabled(name)
 }
 
 /// Authenticates through the chain of backends.

@@ -1,5 +1,8 @@
-"""`rabbitmq-plugins` and a reload turn the listeners of a running server on and off."""
+"""`rabbitmq-plugins` and a reload turn the listeners and logins of a running server on and off."""
 
+import base64
+import hmac
+import json
 import socket
 
 import pytest
@@ -30,6 +33,10 @@ def connect(port):
     client.sendall(b"CONNECT\naccept-version:1.2\nhost:/\nlogin:guest\npasscode:guest\n\n\0")
     assert client.recv(4096).startswith(b"CONNECTED")
     return client
+
+
+def encoded(raw):
+    return base64.urlsafe_b64encode(raw).rstrip(b"=")
 
 
 def assert_closed(port):
@@ -75,3 +82,36 @@ def test_a_port_that_is_in_use_fails_the_command(sh):
         assert f"cannot listen on {HOST}:{taken}" in sh("rabbitmq-plugins enable rabbitmq_stomp", 70)
     sh("rabbitmqctl reload")
     connect(taken).close()
+
+
+def test_a_disabled_authentication_plugin_refuses_its_logins(tmp_path, port):
+    plugin, secret = "rabbitmq_auth_backend_oauth2", b"s" * 64
+    parts = {"alg": "HS256", "kid": "k"}, {"sub": "a", "aud": "mq", "exp": 1 << 32, "scope": "mq.read:*/*"}
+    signed = b".".join(encoded(json.dumps(part).encode()) for part in parts)
+    token = signed + b"." + encoded(hmac.digest(secret, signed, "sha256"))
+    (tmp_path / "key").write_text(json.dumps({"kty": "oct", "k": encoded(secret).decode()}))
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_stomp].")
+    (tmp_path / "rabbitmq.conf").write_text(
+        f"stomp.listeners.tcp.1 = {HOST}:{port}\nauth_backends.1 = oauth2\nauth_backends.2 = internal\n"
+        f"auth_oauth2.resource_server_id = mq\nauth_oauth2.signing_keys.k = {tmp_path / 'key'}\n")
+    sh = Shell(tmp_path)
+    sh.env |= {"MENZIL_AMQP": "off"}
+
+    def accepts_token():
+        with socket.create_connection((HOST, port), timeout=60) as client:
+            client.sendall(b"CONNECT\naccept-version:1.2\nhost:/\nlogin:a\npasscode:" + token + b"\n\n\0")
+            return client.recv(4096).startswith(b"CONNECTED")
+
+    with sh.server("rabbitmq-server", "Server startup complete"):
+        assert accepts_token(), "0.3.0 used a plugin that was not listed"
+        assert plugin in sh(f"rabbitmq-plugins disable {plugin}")
+        assert not accepts_token()
+        connect(port).close()
+        sh("rabbitmq-plugins enable rabbitmq_shovel")
+    with sh.server("rabbitmq-server", "Server startup complete"):
+        assert not accepts_token()
+        sh(f"rabbitmq-plugins is_enabled {plugin}", 69)
+        sh(f"rabbitmq-plugins enable {plugin}")
+        assert accepts_token()
+        sh("rabbitmq-plugins set rabbitmq_stomp")
+        assert not accepts_token()

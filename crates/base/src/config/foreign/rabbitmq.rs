@@ -23,7 +23,7 @@ use super::entry::{Entries, Entry};
 use super::{Environment, Translation};
 use crate::config::plugins::{self, Support};
 use crate::config::rules::{Rule, rule_for_setting};
-use crate::config::{ConfigError, Watermark};
+use crate::config::{ConfigError, Notice, Watermark};
 use crate::text_file::Text;
 
 pub(super) use ignored::is_known_key;
@@ -203,6 +203,7 @@ pub(in crate::config) fn translate(
     if let Some(enabled) = enabled {
         report_plugins(&plugins_file, &enabled, &mut out)?;
         listeners::apply_plugins(&enabled, &mut out);
+        apply_login_plugins(&plugins_file, &enabled, &mut out);
     }
     Ok(out)
 }
@@ -329,6 +330,36 @@ fn apply_trust_store_plugin(
         }
     } else if entries.get("trust_store.directory").is_some() {
         enabled.retain(|name| name != TRUST_STORE_PLUGIN);
+    }
+}
+
+/// Refuses the logins of disabled plugins, and reports those that work although they are not listed.
+fn apply_login_plugins(plugins_file: &Path, enabled: &[String], out: &mut Translation) {
+    let disabled = plugins::read_disabled(plugins_file, enabled);
+    if !disabled.is_empty() {
+        let names: Vec<_> = disabled.iter().map(|(_, name)| *name).collect();
+        out.set_derived("auth_disabled", names);
+    }
+    for (plugin, name) in plugins::LOGIN_PLUGINS {
+        let is_configured = ["auth_backends", "http_auth_backends", "amqp_mechanisms"]
+            .into_iter()
+            .filter_map(|setting| out.table.get(setting)?.as_array())
+            .flatten()
+            .filter_map(toml::Value::as_str)
+            .any(|item| item.split('+').any(|part| part == name));
+        if !is_configured || enabled.iter().any(|listed| listed == plugin) {
+            continue;
+        }
+        let what = if disabled.contains(&(plugin, name)) {
+            "is disabled, so its logins are refused"
+        } else {
+            "is not listed, but is configured and accepts logins: enable or disable it with rabbitmq-plugins"
+        };
+        out.notices.push(Notice {
+            place: plugins_file.display().to_string(),
+            key: plugin.to_owned(),
+            what: what.to_owned(),
+        });
     }
 }
 

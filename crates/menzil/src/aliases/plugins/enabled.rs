@@ -1,7 +1,7 @@
 //! Reads and writes RabbitMQ's `enabled_plugins` file, and derives the state of each plugin.
 //!
 //! The features of supported plugins are built into Menzil. The file affects whether the listeners
-//! of plugins such as `rabbitmq_mqtt` are opened.
+//! of plugins such as `rabbitmq_mqtt` are opened, and its comments record the disabled ways to log in.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{MetadataExt as _, lchown};
@@ -37,6 +37,8 @@ pub(super) struct EnabledPlugins {
     pub(super) names: BTreeSet<String>,
     /// The plugins for which `rabbitmq-server` would open a listener.
     listeners: BTreeSet<&'static str>,
+    /// The plugins for logins that are recorded as disabled.
+    pub(super) disabled: BTreeSet<&'static str>,
     has_file: bool,
 }
 
@@ -66,7 +68,9 @@ impl EnabledPlugins {
         };
         let has_file = names.is_some();
         let names = names.or_else(|| std::env::var_os("MENZIL_DEFAULTS").map(|_| image_plugins()));
+        let disabled = plugins::read_disabled(&path, names.as_deref().unwrap_or_default());
         let mut enabled = Self {
+            disabled: disabled.into_iter().map(|(plugin, _)| plugin).collect(),
             names: names.into_iter().flatten().collect(),
             listeners: plugins_with_listeners(&path, has_file),
             has_file,
@@ -95,7 +99,10 @@ impl EnabledPlugins {
         let is_reachable = !needs_listener || self.listeners.contains(name);
         if self.names.contains(name) {
             State::Explicit
-        } else if plugins::support(name) == Support::BuiltIn && is_reachable {
+        } else if plugins::support(name) == Support::BuiltIn
+            && is_reachable
+            && !self.disabled.contains(name)
+        {
             State::Implicit
         } else {
             State::Off
@@ -110,17 +117,46 @@ impl EnabledPlugins {
         })
     }
 
-    /// Writes `names` as an Erlang list if they have changed, and returns the new state. The file
+    /// Returns the plugins for logins that are disabled if the list becomes `names`, by a command that
+    /// also disables `named`.
+    pub(super) fn disabled_after(
+        &self,
+        names: &BTreeSet<String>,
+        named: &[String],
+    ) -> BTreeSet<&'static str> {
+        let is_disabled = |plugin: &&str| {
+            let is_named = named.iter().any(|name| name == plugin);
+            !names.contains(*plugin)
+                && (is_named || self.names.contains(*plugin) || self.disabled.contains(plugin))
+        };
+        plugins::LOGIN_PLUGINS
+            .into_iter()
+            .map(|(plugin, _)| plugin)
+            .filter(is_disabled)
+            .collect()
+    }
+
+    /// Writes `names` as an Erlang list if anything has changed, and returns the new state. The file
     /// is written in place, because it may be a mount point.
-    pub(super) fn write(&self, names: &BTreeSet<String>) -> Result<Self, Failure> {
+    pub(super) fn write(
+        &self,
+        names: &BTreeSet<String>,
+        disabled: &BTreeSet<&'static str>,
+    ) -> Result<Self, Failure> {
         let path = self.path.display();
-        let is_changed = *names != self.names_before_change();
+        let is_changed = *names != self.names_before_change() || *disabled != self.disabled;
         // Enabling a plugin whose listener is already open changes nothing, but is still recorded.
         let needs_write = is_changed || *names != self.names;
         if needs_write && self.has_directory() {
             let atoms: Vec<_> = names.iter().map(String::as_str).collect();
             let is_new = !self.path.exists();
-            std::fs::write(&self.path, format!("[{}].\n", atoms.join(","))).map_err(|error| {
+            let mut text = format!("[{}].\n", atoms.join(","));
+            text.extend(
+                disabled
+                    .iter()
+                    .flat_map(|name| [plugins::DISABLED_COMMENT, name, "\n"]),
+            );
+            std::fs::write(&self.path, text).map_err(|error| {
                 failure(Exit::SOFTWARE, format!("cannot write {path}: {error}"))
             })?;
             if is_new {
