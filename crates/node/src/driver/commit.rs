@@ -41,7 +41,11 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
             cluster.inbox.step_or_wake(commit.bytes);
         } else {
             let now = Instant::now();
-            for shard in node.shards.all() {
+            for shard in commit
+                .shards
+                .keys()
+                .filter_map(|id| node.shards.get_by_id(*id))
+            {
                 shard.take_commit_waiters(now, &mut released);
             }
         }

@@ -209,7 +209,7 @@ impl ShardDriver {
         }
     }
 
-    /// Moves the connections that waited for a commit to `flush_list`. Called after each commit.
+    /// Moves the connections that waited for a commit to `flush_list`. Called after each of the shard's commits.
     pub(crate) fn take_commit_waiters(&self, now: std::time::Instant, flush_list: &mut FlushList) {
         flush_list.append(&mut self.commit_waiters.lock());
         self.latencies

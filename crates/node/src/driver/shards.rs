@@ -36,6 +36,8 @@ pub struct Shards {
     /// is emptied, so that each is counted exactly once. The shared lock is recursive, so that it
     /// does not queue behind a thread that waits for another virtual host's export.
     totals_lock: RecursiveRwLock<()>,
+    /// The same shards by their ID in the journal.
+    by_id: RwLock<BTreeMap<ShardId, Arc<ShardDriver>>>,
     /// In a cluster, the same shards by the ID of their Raft group.
     by_group: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
@@ -50,7 +52,12 @@ impl Shards {
         settings: ShardSettings,
     ) -> Self {
         drivers.sort_by(|a, b| a.name.cmp(&b.name));
+        let by_id = drivers
+            .iter()
+            .map(|driver| (driver.id, Arc::clone(driver)))
+            .collect();
         Self {
+            by_id: RwLock::new(by_id),
             by_name: RwLock::new(Arc::new(drivers)),
             vacant: Mutex::new(vacant),
             deleted_totals: Mutex::default(),
@@ -66,6 +73,10 @@ impl Shards {
         let drivers = self.by_name.read();
         let index = drivers.binary_search_by(|shard| shard.name.as_bytes().cmp(name));
         drivers.get(index.ok()?).cloned()
+    }
+
+    pub(super) fn get_by_id(&self, id: ShardId) -> Option<Arc<ShardDriver>> {
+        self.by_id.read().get(&id).cloned()
     }
 
     /// A snapshot of all shards, sorted by name.
@@ -110,7 +121,7 @@ impl Shards {
     }
 
     fn next_shard_id(&self) -> ShardId {
-        let highest = self.all().map(|shard| shard.id.0).max();
+        let highest = self.by_id.read().last_key_value().map(|(id, _)| id.0);
         ShardId(highest.unwrap_or(0) + 1)
     }
 
@@ -120,6 +131,7 @@ impl Shards {
                 .write()
                 .insert(leadership.group, Arc::clone(&driver));
         }
+        self.by_id.write().insert(driver.id, Arc::clone(&driver));
         let mut drivers = self.by_name.write();
         let index = drivers.partition_point(|shard| shard.name < driver.name);
         Arc::make_mut(&mut drivers).insert(index, driver);
@@ -184,6 +196,7 @@ impl Shards {
 
     fn unlist(&self, node: &Node, driver: &ShardDriver) {
         Arc::make_mut(&mut self.by_name.write()).retain(|shard| shard.id != driver.id);
+        self.by_id.write().remove(&driver.id);
         self.changed.notify_one();
         for connection in node.connections.lock().values() {
             if connection.shard().is_some_and(|shard| shard.is_deleted()) {
