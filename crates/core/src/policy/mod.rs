@@ -169,10 +169,17 @@ impl Policies {
     }
 
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
+        Some(&self.find_policy(name, is_operator)?.definition)
+    }
+
+    pub(crate) fn pattern_of(&self, name: &Name, is_operator: bool) -> Option<&Pattern> {
+        Some(&self.find_policy(name, is_operator)?.pattern)
+    }
+
+    fn find_policy(&self, name: &Name, is_operator: bool) -> Option<&Policy> {
         self.policy_list(is_operator)
             .iter()
-            .map(|policy| &policy.definition)
-            .find(|policy| policy.name == *name)
+            .find(|policy| policy.definition.name == *name)
     }
 
     /// Returns the number of operator policies or of ordinary policies.

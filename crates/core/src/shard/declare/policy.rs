@@ -1,7 +1,7 @@
 //! Setting and clearing policies, and applying them to exchanges and queues.
 //!
 //! An object's settings are computed when it is declared and when policies change, never per
-//! message. After a change all objects are refreshed in batches, and each keeps its old settings
+//! message. After a change the objects that it can affect are refreshed in batches, and each keeps its old settings
 //! until then. Only the policies are durable; the settings are recomputed after a restart.
 
 use menzil_model::fact::{Destination, PolicyDefinition};
@@ -10,7 +10,7 @@ use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 use super::exchange::ensure_disk_space;
 use crate::api::{Context, Effects, Log, Refusal};
 use crate::policy::{
-    ObjectKind, POLICIES_MAX, Policies, PoliciesView, effective_queue_settings,
+    ObjectKind, POLICIES_MAX, Pattern, Policies, PoliciesView, effective_queue_settings,
     queue_settings_with_warnings,
 };
 use crate::queue::Overflow;
@@ -27,6 +27,8 @@ const OBJECTS_PER_CALL: usize = 500;
 /// slower to match, so each one reduces how many queues and exchanges get new policies per call.
 const BACKTRACKING_COST: usize = 8;
 const OBJECTS_PER_CALL_MIN: usize = 10;
+/// After changes with more patterns than this, a refresh applies to all objects.
+const CHANGED_PATTERNS_MAX: usize = 32;
 
 /// The maximum number of entries that a length limit drops in one call. A publish may drop this
 /// many in addition to the entries that make room for its own message.
@@ -38,6 +40,8 @@ pub(crate) struct PolicyRefresh {
     remaining: Vec<Destination>,
     /// Whether policies have changed and `remaining` must be rebuilt.
     is_list_outdated: bool,
+    /// The old and new patterns of the changed policies, if only objects that match one need the refresh.
+    changed_patterns: Option<Vec<Pattern>>,
 }
 
 impl PolicyRefresh {
@@ -50,6 +54,17 @@ impl PolicyRefresh {
     /// Schedules a refresh of all objects after a policy change.
     pub(crate) fn start(&mut self) {
         self.is_list_outdated = true;
+        self.changed_patterns = None;
+    }
+
+    /// Returns the patterns whose objects still need the refresh, or `None` if all objects do.
+    fn take_changed_patterns(&mut self) -> Option<Vec<Pattern>> {
+        let patterns = self.changed_patterns.take();
+        if self.is_up_to_date() {
+            Some(Vec::new())
+        } else {
+            patterns
+        }
     }
 
     /// Whether the current policies have been applied to every queue and exchange.
@@ -76,6 +91,7 @@ impl PolicyRefresh {
         *self = Self {
             remaining: objects,
             is_list_outdated: false,
+            changed_patterns: None,
         };
     }
 }
@@ -126,10 +142,9 @@ impl Shard {
 
         let mut cx = Context { now, log, effects };
         ensure_disk_space(&mut cx, true, &policy.definition)?;
-        let index = self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
-        self.policy_refresh
-            .list_objects_to_refresh(&self.topology, &self.queues);
-        Ok(index)
+        let name = policy.name.clone();
+        let is_operator = policy.is_operator;
+        Ok(self.change_policy(&mut cx, &name, is_operator, Fact::PolicySet(policy)))
     }
 
     /// Clears a policy. Returns the journal index to wait for, or `None` if there is no such
@@ -148,10 +163,57 @@ impl Shard {
             name: name.clone(),
             is_operator,
         };
-        let index = self.journal_and_apply(&mut cx, fact, true);
-        self.policy_refresh
-            .list_objects_to_refresh(&self.topology, &self.queues);
-        Some(index)
+        Some(self.change_policy(&mut cx, name, is_operator, fact))
+    }
+
+    /// Stores the fact that sets or clears the named policy, and begins the refresh.
+    fn change_policy(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Name,
+        is_operator: bool,
+        fact: Fact,
+    ) -> u64 {
+        let pending_patterns = self.policy_refresh.take_changed_patterns();
+        let old_pattern = self.policies.pattern_of(name, is_operator).cloned();
+        let index = self.journal_and_apply(cx, fact, true);
+        let new_pattern = self.policies.pattern_of(name, is_operator).cloned();
+
+        let refresh = &mut self.policy_refresh;
+        refresh.list_objects_to_refresh(&self.topology, &self.queues);
+        if let Some(mut patterns) = pending_patterns {
+            patterns.extend(old_pattern.into_iter().chain(new_pattern));
+            // The size of a batch does not allow for further expensive patterns.
+            if patterns.len() <= CHANGED_PATTERNS_MAX
+                && !patterns.iter().any(Pattern::needs_backtracking)
+            {
+                refresh.changed_patterns = Some(patterns);
+            }
+        }
+        index
+    }
+
+    /// Whether the pending refresh can change the object's settings.
+    fn needs_policy_refresh(&self, object: Destination) -> bool {
+        let Some(patterns) = &self.policy_refresh.changed_patterns else {
+            return true;
+        };
+        let name = match object {
+            Destination::Exchange(id) => self
+                .topology
+                .exchange_by_id(id)
+                .map(|exchange| &exchange.name),
+            Destination::Queue(id) => self
+                .queues
+                .by_id
+                .get(&id)
+                .map(|queue| &queue.definition.name),
+        };
+        name.is_some_and(|name| {
+            patterns
+                .iter()
+                .any(|pattern| pattern.is_match(name.as_bytes()))
+        })
     }
 
     /// Returns the queue's name if these policies would lower a length limit that drops its
@@ -200,6 +262,7 @@ impl Shard {
         for _ in 0..policy_refresh_batch_size(&self.policies) {
             match self.policy_refresh.remaining.pop() {
                 None => break,
+                Some(object) if !self.needs_policy_refresh(object) => {}
                 Some(Destination::Exchange(id)) => {
                     self.policy_applier().apply_policies_to_exchange(id);
                 }
@@ -279,6 +342,7 @@ impl PolicyApplier<'_> {
             .collect();
         objects.sort_unstable_by(|a, b| b.cmp(a));
         self.policy_refresh.remaining = objects;
+        self.policy_refresh.changed_patterns = None;
     }
 
     pub(crate) fn apply_policies_to_exchange(&mut self, id: ExchangeId) {
