@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use menzil_base::log;
 use menzil_core::{Body, Filter, Options, SessionRequest, TopicPublish};
 use menzil_mqtt::codec::RetainHandling;
 use menzil_node::client::Session;
@@ -111,6 +112,21 @@ impl<'a> LocalSession<'a> {
         // These subscriptions send no retained messages. `send_retained` does that later.
         subscribe(&session, routes(), RetainHandling::Keep);
         session
+    }
+
+    /// Reports the messages that end with a clean session, before its connection is dropped.
+    pub(super) fn report_discarded_backlog(&self, link: &Link) {
+        if !self.bridge.is_locally_clean {
+            return;
+        }
+        let client_id = self.bridge.local_client_id.as_bytes();
+        let summary = self.shard.inspect(|shard| shard.view_session(client_id));
+        let count = summary.map_or(0, |summary| summary.ready + summary.in_flight);
+        if count > 0 {
+            let reason = format!("dropped {count} unacknowledged outgoing messages with the clean session: set local_cleansession to false to keep them");
+            link.log(log::warn, "a bridge has discarded its backlog", Some(("why", &reason)));
+            link.status.lock().dropped += count;
+        }
     }
 
     /// Queues the retained messages in the session, by subscribing again.

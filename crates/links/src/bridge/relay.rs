@@ -156,6 +156,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
 
+        self.local.report_discarded_backlog(self.link);
         self.local.publish_state(&self.session, STATE_DISCONNECTED);
         let mut status = self.link.status.lock();
         status.pending = 0;

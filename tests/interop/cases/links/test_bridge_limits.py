@@ -305,6 +305,18 @@ def test_publishers_wait_for_a_broker_that_acknowledges_nothing(node, listen):
     status(edge, lambda one: not one["blocked"])
 
 
+def test_the_backlog_that_ends_with_a_clean_session_is_reported(node, listen):
+    listener, address = listen()
+    edge = node(table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                      bridge_attempt_unsubscribe=False, cleansession=True))
+    peer = Peer(listener).answer({RECEIVE_MAX: 1})
+    status(edge, lambda one: one["state"] == "running")
+    edge.mqtt().publish_all([("out", payload) for payload in numbers(0, 5)])
+    peer.abort()
+    assert status(edge, lambda one: one["dropped"])["dropped"] == 5
+    until(lambda: "dropped 5 unacknowledged outgoing messages" in edge.logged())
+
+
 def test_a_lost_session_is_reported_and_its_packet_identifiers_are_free(scripted):
     edge, listener = scripted("t in 2")
     with neighbours.watcher(edge.address(), "t") as reader:
