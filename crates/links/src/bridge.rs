@@ -4,13 +4,13 @@
 //! this broker, and forwards the messages that its `topic` lines select.
 
 mod address;
+mod backpressure;
 mod handshake;
 mod local;
 mod outgoing;
 mod overflow;
 mod packets;
 mod relay;
-mod stall;
 mod subscriptions;
 mod task;
 mod topic;

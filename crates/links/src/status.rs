@@ -135,8 +135,8 @@ pub enum State {
 pub enum BridgeObstacle {
     /// This broker blocks its incoming messages.
     LocalBlock,
-    /// The other broker does not acknowledge its outgoing messages.
-    Stall,
+    /// The other broker acknowledges its outgoing messages too slowly, or not at all.
+    OtherBroker,
     /// The other broker has refused one of its subscriptions.
     Subscription,
 }

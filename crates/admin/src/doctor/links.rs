@@ -86,12 +86,12 @@ fn link_finding(link: &Link) -> Option<Finding> {
              then, messages that match only that line are not kept for the bridge."
                 .to_owned(),
         ),
-        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::Stall) => (
+        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::OtherBroker) => (
             Kind::LinkFailing,
-            format!("{subject} moves no outgoing messages: {reason}."),
-            "Find out why that broker blocks publishers. The messages wait here, and so do their \
-             publishers once the bridge's session is three quarters full. Pausing the bridge lets \
-             them continue, but its session then drops messages at its limits."
+            format!("{subject} has outgoing messages that wait: {reason}."),
+            "Find out whether that broker blocks publishers, or the connection is too slow. Publishers \
+             here wait once the bridge's session is nearly full. Pausing the bridge lets them \
+             continue, but its session then drops messages at its limits."
                 .to_owned(),
         ),
         (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::LocalBlock) => (

@@ -194,7 +194,7 @@ impl Monitoring {
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
         self.blocks.forget(BacklogId::Queue(id));
         self.blocks.waiting_sessions.remove(&id);
-        self.blocks.end_bridge_stall(id);
+        self.blocks.end_bridge_backpressure(id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }
@@ -211,7 +211,7 @@ impl Monitoring {
         self.is_near_watermark
             && (self.blocks.blocked_count > 0
                 || self.quota_block().is_some()
-                || !self.blocks.bridge_stalls.is_empty())
+                || !self.blocks.slow_bridges.is_empty())
     }
 
     /// Returns the reason to give to all publishers if the limit `max-bytes` is reached.

@@ -250,7 +250,7 @@ fn the_full_session_of_a_throttled_client_stops_its_publishers_while_it_is_conne
 }
 
 #[test]
-fn a_stalled_bridge_stops_its_publishers_only_while_its_session_is_nearly_full() {
+fn a_slow_bridge_stops_its_publishers_only_while_its_session_is_nearly_full() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     let mut clients = Clients::with(settings);
@@ -259,7 +259,7 @@ fn a_stalled_bridge_stops_its_publishers_only_while_its_session_is_nearly_full()
     clients.subscribe(2, "up", 1);
     clients.leave(2, false);
     let world = &mut clients.world;
-    world.shard.begin_bridge_stall(&client_id, "cloud");
+    world.shard.begin_bridge_backpressure(&client_id, "cloud");
     let mut count = 0;
     while !is_blocked(world, "amq.topic", "up", &Table::empty()) {
         assert_eq!(world.shard.is_session_half_full(&client_id), count > 50);
@@ -267,8 +267,8 @@ fn a_stalled_bridge_stops_its_publishers_only_while_its_session_is_nearly_full()
         count += 1;
         assert!(count <= 100, "the session has dropped a message");
     }
-    assert_eq!(count, 76);
-    world.shard.end_bridge_stall(&client_id);
+    assert_eq!(count, 97);
+    world.shard.end_bridge_backpressure(&client_id);
     assert!(!world.shard.has_blocks());
     assert_eq!(world.shard.unblock_count(), 1);
 }

@@ -14,7 +14,7 @@ use menzil_node::client::Session;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 
-use super::stall::Stall;
+use super::backpressure::Backpressure;
 use super::topic::Route;
 use super::{Bridge, Direction};
 use crate::status::Link;
@@ -35,7 +35,7 @@ pub(super) struct LocalSession<'a> {
     pub(super) delays_retained: bool,
     /// The session's count of the QoS 0 messages that it dropped without a connection.
     dropped_offline: u64,
-    pub(super) stall: Option<Stall<'a>>,
+    pub(super) backpressure: Backpressure<'a>,
 }
 
 impl<'a> LocalSession<'a> {
@@ -52,17 +52,7 @@ impl<'a> LocalSession<'a> {
             is_new: false,
             delays_retained: false,
             dropped_offline: 0,
-            stall: None,
-        }
-    }
-
-    /// Begins a stall, or ends it once the other broker acknowledges and the session has room.
-    pub(super) fn update_stall(&mut self, link: &Link, is_stalled: bool) {
-        if is_stalled {
-            self.stall
-                .get_or_insert_with(|| Stall::begin(self.shard, self.bridge, link));
-        } else {
-            self.stall.take_if(|stall| stall.may_end());
+            backpressure: Backpressure::new(shard, bridge.local_client_id.as_bytes()),
         }
     }
 
@@ -123,8 +113,14 @@ impl<'a> LocalSession<'a> {
         let summary = self.shard.inspect(|shard| shard.view_session(client_id));
         let count = summary.map_or(0, |summary| summary.ready + summary.in_flight);
         if count > 0 {
-            let reason = format!("dropped {count} unacknowledged outgoing messages with the clean session: set local_cleansession to false to keep them");
-            link.log(log::warn, "a bridge has discarded its backlog", Some(("why", &reason)));
+            let reason = format!(
+                "dropped {count} unacknowledged outgoing messages with the clean session: set local_cleansession to false to keep them"
+            );
+            link.log(
+                log::warn,
+                "a bridge has discarded its backlog",
+                Some(("why", &reason)),
+            );
             link.status.lock().dropped += count;
         }
     }

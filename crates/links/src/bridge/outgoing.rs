@@ -20,13 +20,15 @@ use tokio::time::Instant;
 
 use super::handshake::Limits;
 use super::packets::{describe_reason, quote_for_error, to_packet_id, topic_name};
-use super::stall::STALL_TIME;
 use super::{Bridge, Direction};
 use crate::end::LinkError;
 use crate::status::Link;
 
 /// The shortest time between two log lines about dropped messages.
 const LOG_PERIOD: Duration = Duration::from_secs(10);
+
+/// The other broker has stalled if it acknowledges no message for this long.
+const STALL_TIME: Duration = Duration::from_secs(2);
 
 pub(super) struct OutgoingPublishes<'a> {
     bridge: &'a Bridge,
@@ -85,9 +87,8 @@ impl<'a> OutgoingPublishes<'a> {
         !self.unanswered.is_empty() || !self.released.is_empty()
     }
 
-    /// Returns when the broker counts as stalled, unless it answers before.
-    pub(super) fn stalls_at(&self) -> Option<Instant> {
-        self.awaits_answers().then(|| self.progress_at + STALL_TIME)
+    pub(super) fn is_stalled(&self) -> bool {
+        self.awaits_answers() && self.progress_at.elapsed() >= STALL_TIME
     }
 
     fn record_request(&mut self) {

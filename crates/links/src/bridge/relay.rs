@@ -27,7 +27,6 @@ use super::local::LocalSession;
 use super::outgoing::{AckKind, OutgoingPublishes};
 use super::overflow::{Admission, Overflow};
 use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
-use super::stall::STALL_REASON;
 use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
 use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
@@ -42,6 +41,10 @@ use crate::task::sleep_until_or_forever;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the bridge's rate is measured. A connection that ends sooner counts as short-lived.
 pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+
+const STALL_REASON: &str = "the other broker is connected, but acknowledges no messages";
+const BACKLOG_REASON: &str =
+    "the other broker is behind, and the bridge's session is more than half full";
 
 /// A future that completes when the bridge must disconnect.
 pub(super) type StopFuture<'a> = dyn Future<Output = DisconnectReason> + Send + Unpin + 'a;
@@ -293,8 +296,18 @@ impl<'a, 'b> Relay<'a, 'b> {
                 Some(_) => continue,
             };
 
+            let check_at = self
+                .local
+                .backpressure
+                .update(self.link, self.outgoing.awaits_answers());
             let report_at = self.update_status(&mut sample, delay.blocked_reason.as_deref());
-            let times = [report_at, subscribe_at, delay.resume_at, forward_at];
+            let times = [
+                check_at,
+                report_at,
+                subscribe_at,
+                delay.resume_at,
+                forward_at,
+            ];
             let wake_at = times.into_iter().flatten().min();
             self.wait_for_progress(may_read, wake_at).await?;
         }
@@ -338,40 +351,32 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Updates the status, and returns when to do so again.
     fn update_status(
-        &mut self,
+        &self,
         sample: &mut RateSample,
         blocked_reason: Option<&str>,
     ) -> Option<Instant> {
         let now = Instant::now();
-        let stalls_at = self.outgoing.stalls_at();
-        let is_stalled = stalls_at.is_some_and(|at| at <= now);
-        let is_sample_due = now >= sample.at + SAMPLE_PERIOD;
-        if is_stalled || is_sample_due {
-            self.local.update_stall(self.link, is_stalled);
-        }
-
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.unanswered_incoming + waiting as u64;
         let obstacle = if let Some(reason) = blocked_reason {
             Some((BridgeObstacle::LocalBlock, reason))
-        } else if is_stalled {
-            Some((BridgeObstacle::Stall, STALL_REASON))
+        } else if self.outgoing.is_stalled() {
+            Some((BridgeObstacle::OtherBroker, STALL_REASON))
+        } else if self.local.backpressure.has_backlog() {
+            Some((BridgeObstacle::OtherBroker, BACKLOG_REASON))
         } else {
             let failure = self.subscriptions.failure_reason();
             failure.map(|reason| (BridgeObstacle::Subscription, reason))
         };
         status.bridge_obstacle = obstacle.map(|(kind, _)| kind);
         status.blocked_reason = obstacle.map(|(_, reason)| reason.to_owned());
-        if is_sample_due {
+        if now >= sample.at + SAMPLE_PERIOD {
             status.set_rate(sample.forwarded, now - sample.at);
             sample.at = now;
             sample.forwarded = status.forwarded;
         }
-        let is_busy = status.rate > 0
-            || status.forwarded > sample.forwarded
-            || stalls_at.is_some()
-            || self.local.stall.is_some();
+        let is_busy = status.rate > 0 || status.forwarded > sample.forwarded;
         is_busy.then(|| sample.at + SAMPLE_PERIOD)
     }
 

@@ -121,7 +121,7 @@ async fn keep_connected(
                 .await
             }
             Err(reason) => {
-                local.stall = None;
+                local.backpressure.end();
                 reason
             }
         };
@@ -130,7 +130,7 @@ async fn keep_connected(
             let note = if bridge.reconnects {
                 ""
             } else {
-                local.stall = None;
+                local.backpressure.end();
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
             link.fail(error.cause, &format!("{uri}: {}{note}", error.text));
@@ -196,6 +196,10 @@ async fn relay_messages(
     let forwarded = link.status.lock().forwarded;
     let relay = Relay::new(local, link, transport, limits);
     let outcome = Box::pin(relay.run(stop)).await;
+    if local.bridge.is_locally_clean {
+        // The session has ended with its connection.
+        local.backpressure.end();
+    }
     // If messages were forwarded before one was refused, the destination was only full, so the next
     // attempt follows soon. Progress before other failures does not count, because every connection
     // may be forwarding the same messages again.

@@ -293,7 +293,9 @@ def test_publishers_wait_for_a_broker_that_acknowledges_nothing(node, listen):
     assert peer.message().payload == b"first"
     assert "acknowledges no messages" in status(edge, lambda one: one["blocked"])["blocked"]
 
-    for payload in numbers(0, 200):
+    writer.publish_all([("out", payload) for payload in numbers(0, 60)])
+    until(lambda: "its publishers will wait" in edge.logged())
+    for payload in numbers(60, 200):
         writer.publish("out", payload, 1, wait=False)
     until(lambda: [one for one in edge.api().get("connections") if one["state"] == "blocked"])
     edge.mqtt().publish("other", b"passes", 1)

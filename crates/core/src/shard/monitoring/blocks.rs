@@ -21,7 +21,7 @@ use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::sharing::Recipients;
 use super::stall::StallCredit;
-use super::waiting_session::{BridgeStall, WaitingSession};
+use super::waiting_session::{SlowBridge, WaitingSession};
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
 
@@ -61,8 +61,8 @@ pub(super) struct Blocks {
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
     /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
-    /// The sessions of the bridges whose other broker has stopped acknowledging.
-    pub(super) bridge_stalls: BTreeMap<QueueId, BridgeStall>,
+    /// The sessions of the bridges whose other broker does not keep up.
+    pub(super) slow_bridges: BTreeMap<QueueId, SlowBridge>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
     /// Whether a commit has waited for disk space since the last review, which lets it try again.
@@ -238,7 +238,7 @@ impl Blocks {
     pub(super) fn must_observe(&self) -> bool {
         self.pressure.is_near_limit()
             || self.blocked_count > 0
-            || !self.bridge_stalls.is_empty()
+            || !self.slow_bridges.is_empty()
             || self
                 .quota
                 .as_ref()
@@ -583,8 +583,8 @@ impl Blocks {
         }
     }
 
-    pub(super) fn end_bridge_stall(&mut self, session: QueueId) {
-        self.ended_count += u64::from(self.bridge_stalls.remove(&session).is_some());
+    pub(super) fn end_bridge_backpressure(&mut self, session: QueueId) {
+        self.ended_count += u64::from(self.slow_bridges.remove(&session).is_some());
     }
 
     pub(super) fn forget(&mut self, id: BacklogId) {

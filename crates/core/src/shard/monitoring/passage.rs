@@ -106,7 +106,7 @@ impl Shard {
             .block_of_backlog(blocks.backlog_of(&self.queues.by_id, id, bytes))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
-        PublishBlock::stricter(self.block_of_waiting_session(id), block)
+        PublishBlock::stricter(self.block_of_waiting_session(id, bytes), block)
     }
 
     /// Whether copies in these targets would add to the cause of the block or, at its highest excess, to

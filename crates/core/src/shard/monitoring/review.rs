@@ -201,7 +201,7 @@ impl Shard {
         blocks.pressure.is_near_limit()
             || blocks.has_waiting_commit
             || !blocks.tracked.is_empty()
-            || !blocks.bridge_stalls.is_empty()
+            || !blocks.slow_bridges.is_empty()
             || blocks.quota.is_some()
     }
 
@@ -240,7 +240,7 @@ impl Shard {
             review.new_queue_count +=
                 u64::from(tracked.is_some_and(|own| own.is_new && !own.growth.is_drained));
         }
-        let has_bridge_with_room = self.has_stalled_bridge_with_room();
+        let has_bridge_with_room = self.has_slow_bridge_with_room();
         let blocks = &mut self.monitoring.blocks;
         blocks.ended_count += u64::from(has_bridge_with_room);
         if next.is_none() {

@@ -1,8 +1,8 @@
 //! Blocks the publishers of an MQTT session that would drop messages because of a block (ADR 0022).
 //!
 //! The acknowledgements of a session's outgoing messages can be behind its waiting incoming ones, and
-//! the other broker of a bridge can have a block of its own. Publishers then wait once the session is
-//! three quarters full. The last quarter is for consumers, which may be needed to end the block.
+//! the other broker of a bridge can block or throttle it. Publishers then wait before the session is full.
+//! The remaining room is for consumers, which may be needed to end the block.
 
 use menzil_model::{ConnectionId, QueueId};
 
@@ -23,7 +23,7 @@ pub(super) struct WaitingSession {
 
 /// Why the publishers of a bridge wait for its other broker.
 #[derive(Debug)]
-pub(super) struct BridgeStall {
+pub(super) struct SlowBridge {
     reason: BlockReason,
     full_reason: BlockReason,
 }
@@ -35,30 +35,30 @@ impl Shard {
         self.record_waiting_session(connection, block, true);
     }
 
-    /// Records that the other broker of the bridge `name`, which has the session `client_id`, is
-    /// connected and acknowledges nothing.
+    /// Makes the publishers of the session `client_id`, which the bridge `name` uses, wait before it
+    /// would drop messages.
     #[doc(hidden)]
-    pub fn begin_bridge_stall(&mut self, client_id: &[u8], name: &str) {
+    pub fn begin_bridge_backpressure(&mut self, client_id: &[u8], name: &str) {
         let reason = |bridge: &str| {
             block_reason(format!(
-                "{bridge} is full, because the other broker takes no messages"
+                "{bridge} is full, because the other broker is blocked or too slow"
             ))
         };
         if let Some(id) = self.session_id(client_id) {
-            let stall = BridgeStall {
+            let bridge = SlowBridge {
                 reason: reason("the session of an MQTT bridge"),
                 full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
             };
-            self.monitoring.blocks.bridge_stalls.insert(id, stall);
+            self.monitoring.blocks.slow_bridges.insert(id, bridge);
             self.monitoring.update_flags();
         }
     }
 
     /// Lets the session of a bridge drop messages at its limits again.
     #[doc(hidden)]
-    pub fn end_bridge_stall(&mut self, client_id: &[u8]) {
+    pub fn end_bridge_backpressure(&mut self, client_id: &[u8]) {
         if let Some(id) = self.session_id(client_id) {
-            self.monitoring.blocks.end_bridge_stall(id);
+            self.monitoring.blocks.end_bridge_backpressure(id);
             self.monitoring.update_flags();
         }
     }
@@ -72,10 +72,10 @@ impl Shard {
     }
 
     /// Whether a publish that has waited for a bridge could continue now.
-    pub(super) fn has_stalled_bridge_with_room(&self) -> bool {
-        let mut sessions = self.monitoring.blocks.bridge_stalls.keys();
+    pub(super) fn has_slow_bridge_with_room(&self) -> bool {
+        let mut sessions = self.monitoring.blocks.slow_bridges.keys();
         sessions.any(|&id| {
-            self.block_of_bridge_stall(id)
+            self.block_of_slow_bridge(id, 0)
                 .is_none_or(|block| block.has_exemptions())
         })
     }
@@ -100,9 +100,9 @@ impl Shard {
         }
     }
 
-    pub(super) fn block_of_waiting_session(&self, id: QueueId) -> Option<PublishBlock> {
+    pub(super) fn block_of_waiting_session(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         self.block_of_incoming_messages(id)
-            .or_else(|| self.block_of_bridge_stall(id))
+            .or_else(|| self.block_of_slow_bridge(id, bytes))
     }
 
     fn block_of_incoming_messages(&self, id: QueueId) -> Option<PublishBlock> {
@@ -114,7 +114,14 @@ impl Shard {
             Some(cause) => self.block_of_backlog(*cause)?,
             None => self.block_of_quota()?,
         };
-        let exemption = self.exemption_of_full_session(id, Exemption::Draining)?;
+        let session = self.queues.by_id.get_or_copy(&id)?;
+        let exemption = if is_nearly_full(&session) {
+            Exemption::Nobody
+        } else if would_overflow(&session, 3) {
+            Exemption::Draining
+        } else {
+            return None;
+        };
         Some(PublishBlock {
             is_quota: block.is_quota,
             cause: block.cause,
@@ -122,28 +129,22 @@ impl Shard {
         })
     }
 
-    fn block_of_bridge_stall(&self, id: QueueId) -> Option<PublishBlock> {
-        let stall = self.monitoring.blocks.bridge_stalls.get(&id)?;
-        let exemption = self.exemption_of_full_session(id, Exemption::Acknowledging)?;
+    /// The margin is small, because the session may be full after an outage, and its link may be slow.
+    fn block_of_slow_bridge(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
+        let bridge = self.monitoring.blocks.slow_bridges.get(&id)?;
+        let session = self.queues.by_id.get_or_copy(&id)?;
+        let exemption = if session.would_exceed_length_limit(1, bytes) {
+            Exemption::Nobody
+        } else if is_nearly_full(&session) {
+            Exemption::Acknowledging
+        } else {
+            return None;
+        };
         Some(PublishBlock::new(
-            stall.reason.clone(),
-            stall.full_reason.clone(),
+            bridge.reason.clone(),
+            bridge.full_reason.clone(),
             exemption,
         ))
-    }
-
-    /// Returns who may still publish to a session, or `None` if all may.
-    fn exemption_of_full_session(
-        &self,
-        id: QueueId,
-        in_last_quarter: Exemption,
-    ) -> Option<Exemption> {
-        let session = self.queues.by_id.get_or_copy(&id)?;
-        if is_nearly_full(&session) {
-            Some(Exemption::Nobody)
-        } else {
-            would_overflow(&session, 3).then_some(in_last_quarter)
-        }
     }
 }
 

@@ -72,14 +72,14 @@ impl ShardDriver {
         self.change_blocks(|shard| shard.set_collection_size(backlog, size));
     }
 
-    /// See [`Shard::begin_bridge_stall`].
-    pub fn begin_bridge_stall(&self, client_id: &[u8], name: &str) {
-        self.change_blocks(|shard| shard.begin_bridge_stall(client_id, name));
+    /// See [`Shard::begin_bridge_backpressure`].
+    pub fn begin_bridge_backpressure(&self, client_id: &[u8], name: &str) {
+        self.change_blocks(|shard| shard.begin_bridge_backpressure(client_id, name));
     }
 
-    /// See [`Shard::end_bridge_stall`].
-    pub fn end_bridge_stall(&self, client_id: &[u8]) {
-        self.change_blocks(|shard| shard.end_bridge_stall(client_id));
+    /// See [`Shard::end_bridge_backpressure`].
+    pub fn end_bridge_backpressure(&self, client_id: &[u8]) {
+        self.change_blocks(|shard| shard.end_bridge_backpressure(client_id));
     }
 
     /// Whether the virtual host has a quota, or is near a limit of memory or disk space.

@@ -1,0 +1,90 @@
+//! Keeps a connected bridge's session from dropping messages that the other broker has yet to take.
+//!
+//! MQTT does not say whether a broker blocks a client, throttles it or is only slow, so all three count.
+//! Backpressure outlasts a connection, because a broker that blocks a client does not answer its PINGREQ
+//! either. A broker that is unreachable stops no publisher, and neither do messages of QoS 0 alone.
+//!
+//! It makes every publish of the virtual host check its route, so it applies only around a backlog.
+
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_node::driver::shard_driver::ShardDriver;
+use tokio::time::Instant;
+
+use crate::status::Link;
+
+/// How often a bridge that awaits acknowledgements checks its session. A burst that fills half of the
+/// session in this time is seen too late.
+const CHECK_PERIOD: Duration = Duration::from_millis(20);
+/// How long backpressure outlasts a backlog, because the publishers that have waited send bursts.
+const LINGER: Duration = Duration::from_secs(30);
+
+pub(super) struct Backpressure<'a> {
+    shard: &'a ShardDriver,
+    client_id: &'a [u8],
+    check_at: Instant,
+    /// `Some` while publishers wait before the session is full.
+    ends_at: Option<Instant>,
+    /// Whether the session was more than half full at the last check.
+    has_backlog: bool,
+}
+
+impl<'a> Backpressure<'a> {
+    pub(super) fn new(shard: &'a ShardDriver, client_id: &'a [u8]) -> Self {
+        Self {
+            shard,
+            client_id,
+            check_at: Instant::now(),
+            ends_at: None,
+            has_backlog: false,
+        }
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog
+    }
+
+    /// Begins or ends the backpressure, and returns when to do so again.
+    pub(super) fn update(&mut self, link: &Link, awaits_answers: bool) -> Option<Instant> {
+        if !awaits_answers && self.ends_at.is_none() {
+            return None;
+        }
+        let now = Instant::now();
+        if now >= self.check_at {
+            self.check_at = now + CHECK_PERIOD;
+            self.has_backlog = self
+                .shard
+                .inspect(|shard| shard.is_session_half_full(self.client_id));
+            if self.has_backlog && awaits_answers {
+                self.extend(link, now);
+            } else if self.ends_at.is_some_and(|at| at <= now) {
+                self.end();
+            }
+        }
+        Some(self.check_at)
+    }
+
+    fn extend(&mut self, link: &Link, now: Instant) {
+        if self.ends_at.replace(now + LINGER).is_none() {
+            self.shard
+                .begin_bridge_backpressure(self.client_id, &link.key.name.to_string());
+            let message =
+                "a bridge's session is half full: its publishers will wait before it is full";
+            link.log(log::warn, message, None);
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.has_backlog = false;
+        if self.ends_at.take().is_some() {
+            self.shard.end_bridge_backpressure(self.client_id);
+        }
+    }
+}
+
+impl Drop for Backpressure<'_> {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
