@@ -13,6 +13,8 @@ use std::path::Path;
 use toml::Table;
 
 pub(super) use entry::read;
+pub use mosquitto::mosquitto_has_persistence;
+pub use rabbitmq::enabled_plugins_path;
 pub use translation::Notice;
 pub(super) use translation::Translation;
 

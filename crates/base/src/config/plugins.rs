@@ -20,6 +20,9 @@ pub enum Support {
 /// The start of the names of the plugins that `cluster_peers` replaces.
 pub(super) const PEER_DISCOVERY_PREFIX: &str = "rabbitmq_peer_discovery_";
 
+/// This plugin is supported only if it reads its certificates from a directory.
+pub const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
+
 /// The plugins that provide a way to log in, each with its name in the setting `auth_disabled`.
 pub const LOGIN_PLUGINS: [(&str, &str); 4] = [
     ("rabbitmq_auth_backend_http", "http"),

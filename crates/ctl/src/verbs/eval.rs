@@ -21,6 +21,8 @@ pub(super) enum Expression {
     /// The expression [`DOCKER_HEALTH_CHECK`].
     DockerHealthCheck,
     NodeName,
+    /// The hooks that renew certificates clear Erlang's cache of them.
+    Reload,
     /// Puppet asks for the directories of the plugins, of which Menzil has none.
     Undefined,
     /// Puppet and Salt check a password in this way.
@@ -40,8 +42,8 @@ impl Expression {
             Exit::Usage.with_message(
                 "eval is not supported: Menzil does not run on Erlang, and answers only \
                  node(), rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving(), \
-                 rabbit_nodes:reached_target_cluster_size() and the password checks of Puppet \
-                 and Salt",
+                 rabbit_nodes:reached_target_cluster_size(), ssl:clear_pem_cache() and the \
+                 password checks of Puppet and Salt",
             )
         })
     }
@@ -56,6 +58,7 @@ impl Expression {
             arguments => arguments,
         };
         match (function.as_str(), arguments) {
+            ("ssl:clear_pem_cache", []) => Some(Self::Reload),
             ("node", []) => Some(Self::NodeName),
             ("application:get_env", [_, key]) if key.as_scalar() == Some("plugins_dir") => {
                 Some(Self::Undefined)
@@ -102,6 +105,10 @@ impl Expression {
                 json!("rabbitmq_node_is_healthy")
             }
             Self::NodeName => field(&context.client.get(&["overview"])?, "node").clone(),
+            Self::Reload => {
+                context.client.post(&["reload"], &json!({}))?;
+                json!("ok")
+            }
             Self::Undefined => json!("undefined"),
             Self::Login { user, password } => {
                 let body = json!({"username": user, "password": password});

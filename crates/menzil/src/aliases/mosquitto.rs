@@ -1,11 +1,15 @@
 //! `mosquitto`: the server with mosquitto's flags.
 
+use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Parser;
 use menzil_base::text_file::Text;
-use menzil_server::config::{self, Settings};
+use menzil_server::config;
+use tempfile::TempDir;
 
 use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
@@ -13,6 +17,8 @@ use crate::{Failure, server};
 
 /// The mosquitto release that Menzil imitates.
 const MOSQUITTO_VERSION: &str = "2.1.2";
+/// How long another server in the same data directory may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Run the Menzil broker with mosquitto's flags
 #[derive(Parser)]
@@ -53,19 +59,19 @@ pub(super) fn run() -> Result<(), Failure> {
     };
     let server_arguments = arguments.to_server_arguments();
     if let Some(file) = &arguments.config_file {
-        if !lacks_data_directory(file, &server_arguments) {
+        let Some(reason) = need_for_temporary_directory(file, &server_arguments) else {
             return server::run(&server_arguments, &launcher);
-        }
-        let data = tempfile::tempdir().map_err(Failure::new)?;
-        warn(
-            "the working directory is not writable, so the data is kept only until the server stops: set persistence_location to keep it",
-        );
+        };
+        let data = temporary_directory()?;
+        warn(&format!(
+            "{reason}, so the data is kept only until the server stops: set persistence_location to another directory to keep it"
+        ));
         launcher.default_variables = vec![("MENZIL_DATA_DIR", data.path().display().to_string())];
         return server::run(&server_arguments, &launcher);
     }
     // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
     // does the same, so that several instances can run at once.
-    let data = tempfile::tempdir().map_err(Failure::new)?;
+    let data = temporary_directory()?;
     launcher.default_variables = vec![
         ("MENZIL_DATA_DIR", data.path().display().to_string()),
         ("MENZIL_MQTT", "127.0.0.1:1883".to_owned()),
@@ -105,45 +111,52 @@ impl Arguments {
     }
 }
 
-/// Whether the file defines a listener, or includes other files that might.
+/// Whether the file defines a listener, or includes other files that might. A read error is ignored
+/// here, because loading the settings reports it.
 fn may_have_listener(file: &Path) -> bool {
-    has_line(file, |key, _| {
-        matches!(key, "listener" | "port" | "include_dir")
-    })
-}
-
-/// Whether mosquitto would store nothing, and the default data directory cannot be created.
-fn lacks_data_directory(file: &Path, arguments: &ServerArguments) -> bool {
-    let may_persist = has_line(file, |key, value| {
-        key == "include_dir" || (key == "persistence" && value != "false")
-    });
-    let sources = server::setting_sources(arguments).ok();
-    let settings = sources.and_then(|sources| config::load(&sources).ok());
-    let default = Settings::default().data_dir;
-    !may_persist
-        && settings.is_some_and(|settings| settings.data_dir == default)
-        && default
-            .symlink_metadata()
-            .is_err_and(|error| error.kind() == ErrorKind::NotFound)
-        && tempfile::tempfile_in(".").is_err_and(|error| {
-            matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-            )
-        })
-}
-
-/// Whether the key and the first word of its value match on any line. A read error is ignored here,
-/// because loading the settings reports it.
-fn has_line(file: &Path, matches: impl Fn(&str, &str) -> bool) -> bool {
     let bytes = std::fs::read(file).unwrap_or_default();
     let text = Text::decode(&bytes);
-    text.as_str_lossy().lines().any(|line| {
-        let mut words = line.split_whitespace();
-        words
-            .next()
-            .is_some_and(|key| matches(key, words.next().unwrap_or_default()))
-    })
+    text.as_str_lossy()
+        .lines()
+        .filter_map(|line| line.split_whitespace().next())
+        .any(|key| matches!(key, "listener" | "port" | "include_dir"))
+}
+
+/// Says why the data directory is unusable, if mosquitto would store nothing and so would start.
+fn need_for_temporary_directory(file: &Path, arguments: &ServerArguments) -> Option<String> {
+    let is_chosen = std::env::var_os("MENZIL_DATA_DIR").is_some_and(|value| !value.is_empty());
+    if is_chosen || !file.is_file() || menzil_base::config::mosquitto_has_persistence(file).ok()? {
+        return None;
+    }
+    let directory = config::load(&server::setting_sources(arguments).ok()?)
+        .ok()?
+        .data_dir;
+    let name = directory.display();
+    // A server that is starting or stopping does not answer. It may be this one's predecessor.
+    let client = menzil_ctl::client_for_data_dir(&directory, ANSWER_TIMEOUT);
+    if client.get(&["whoami"]).is_ok() {
+        return Some(format!("another server uses the data directory {name}"));
+    }
+    // Stored messages must not seem to have vanished because their owner has changed.
+    if directory.join("format").exists() {
+        return None;
+    }
+    let absolute = std::path::absolute(&directory).ok()?;
+    let nearest = absolute.ancestors().find(|path| path.exists())?;
+    let error = tempfile::tempfile_in(nearest).err()?;
+    matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+    )
+    .then(|| format!("the data directory {name} is not writable"))
+}
+
+fn temporary_directory() -> Result<TempDir, Failure> {
+    let private = Permissions::from_mode(0o700);
+    tempfile::Builder::new()
+        .permissions(private)
+        .tempdir()
+        .map_err(Failure::new)
 }
 
 fn warn(text: &str) {

@@ -321,7 +321,8 @@ fn depends_on(name: &str, other: &str) -> bool {
         || name.starts_with(&format!("rabbitmq_web_{feature}"))
         || name == format!("{other}_management")
         || name == format!("{other}_examples")
-        || (feature == "management"
+        || (name == "rabbitmq_prometheus" && matches!(feature, "management_agent" | "web_dispatch"))
+        || (matches!(feature, "management" | "management_agent" | "web_dispatch")
             && (name.ends_with("_management")
                 || name == "rabbitmq_top"
                 || name == "rabbitmq_tracing"))
@@ -339,6 +340,9 @@ fn require_supported(names: &[String]) -> Result<BTreeSet<String>, Failure> {
             Support::BuiltIn => {}
             Support::Inactive => warn(&format!(
                 "{name} is inactive: it can be enabled and configured, but has no effect in Menzil"
+            )),
+            Support::Missing if name == plugins::TRUST_STORE_PLUGIN => warn(&format!(
+                "{name} needs trust_store.directory in rabbitmq.conf, and applies after a restart"
             )),
             Support::Missing => {
                 let text = format!(

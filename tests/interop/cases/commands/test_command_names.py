@@ -282,10 +282,31 @@ def test_mosquitto_without_persistence_starts_in_a_read_only_directory(sh):
     command = f"env -C /sys mosquitto -c {file} -p 0"
     file.write_text("persistence false\n")
     with sh.server(command, MOSQUITTO_READY) as process:
-        assert os.path.isdir(process.listeners["data"])
+        assert os.stat(process.listeners["data"]).st_mode & 0o777 == 0o700
     assert not os.path.exists(process.listeners["data"])
     file.write_text("persistence true\n")
     assert "data directory ./data" in sh.run(command, 1).stderr
+
+
+def test_two_mosquittos_without_persistence_share_a_working_directory(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    (sh.folder / "mosquitto.conf").write_text("allow_anonymous true\n")
+    command = "mosquitto -c mosquitto.conf -p 0"
+    with sh.server(command, MOSQUITTO_READY) as first, sh.server(command, MOSQUITTO_READY) as second:
+        assert first.listeners["data"] != second.listeners["data"]
+
+
+def test_the_commands_read_rabbitmq_env_conf_as_the_server_does(sh):
+    for name in "MENZIL_DATA_DIR", "RABBITMQ_ENABLED_PLUGINS_FILE":
+        sh.env.pop(name, None)
+    plugins = sh.folder / "other_plugins"
+    plugins.write_text("[].")
+    (sh.folder / "rabbitmq-env.conf").write_text(f"ENABLED_PLUGINS_FILE={plugins}\nMNESIA_BASE='{sh.folder}/m' # data\n")
+    with sh.server("rabbitmq-server", "Server startup complete"):
+        sh("rabbitmqctl add_vhost found")
+        assert '"online"' in sh("rabbitmq-plugins enable --formatter json rabbitmq_shovel")
+    sh("rabbitmq-plugins enable --offline rabbitmq_trust_store")
+    assert plugins.read_text() == "[rabbitmq_shovel,rabbitmq_trust_store].\n"
 
 
 def test_mosquitto_prefers_the_listener_of_its_file(sh):

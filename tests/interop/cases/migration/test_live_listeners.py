@@ -84,6 +84,13 @@ def test_a_port_that_is_in_use_fails_the_command(sh):
     connect(taken).close()
 
 
+def test_disabling_a_plugin_disables_those_that_need_it(tmp_path):
+    sh = Shell(tmp_path)
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus].")
+    sh("rabbitmq-plugins disable --offline rabbitmq_management_agent")
+    assert (tmp_path / "enabled_plugins").read_text() == "[rabbitmq_mqtt].\n"
+
+
 def test_a_disabled_authentication_plugin_refuses_its_logins(tmp_path, port):
     plugin, secret = "rabbitmq_auth_backend_oauth2", b"s" * 64
     parts = {"alg": "HS256", "kid": "k"}, {"sub": "a", "aud": "mq", "exp": 1 << 32, "scope": "mq.read:*/*"}

@@ -167,6 +167,12 @@ def test_eval_checks_a_password(node, expression):
     assert ctl("eval", expression % "other").strip() == '{refused,"invalid credentials",[]}'
 
 
+def test_clearing_the_pem_cache_reloads(node, until):
+    server = node()
+    assert Ctl(server)("eval", "ssl:clear_pem_cache().").strip() == "ok"
+    until(lambda: "reloaded users, topic rules, redirections and TLS" in server.logged())
+
+
 def test_eval_answers_questions_about_the_node(node):
     server = node()
     expressions = "node().", "rabbit:is_booted(node()).", "application:get_env(rabbit, plugins_dir)."

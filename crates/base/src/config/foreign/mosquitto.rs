@@ -140,6 +140,15 @@ fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
     Err(entry.invalid_value_error("a number followed by s, h, d, w, m or y"))
 }
 
+/// Whether mosquitto would store data with this file and those that it includes.
+pub fn mosquitto_has_persistence(path: &Path) -> Result<bool, ConfigError> {
+    let bytes = super::entry::read(path)?;
+    let mut file = syntax::read_all(path, &Text::decode(&bytes), &mut Translation::default())?;
+    let is_on = file.global.take_boolean("persistence")?;
+    let has_old_key = file.global.take_boolean("retained_persistence")?;
+    Ok([is_on, has_old_key].contains(&Some(true)))
+}
+
 fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("persistence")
         && !entry.parse_boolean()?

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use super::entry::{Entries, Entry};
 use super::{Environment, Translation};
-use crate::config::plugins::{self, Support};
+use crate::config::plugins::{self, Support, TRUST_STORE_PLUGIN};
 use crate::config::rules::{Rule, rule_for_setting};
 use crate::config::{ConfigError, Notice, Watermark};
 use crate::text_file::Text;
@@ -124,6 +124,8 @@ const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
 ];
 
 const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
+/// The directory in which RabbitMQ's packages store their data.
+const PACKAGE_DIRECTORY: &str = "/var/lib/rabbitmq";
 
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
 /// `rabbitmq-env.conf` can replace the default path.
@@ -139,6 +141,44 @@ pub(in crate::config) fn config_file(
     let mut variables = variables::with_env_file(&path, environment)?;
     variables.retain(|(name, value)| name == "RABBITMQ_CONFIG_FILE" && value != DEFAULT_FILE);
     Ok(named_config_file(Environment(&variables)).or(Some(path)))
+}
+
+/// Returns the path of a file that accompanies `config`. It is the value of `variable`, or else `name`
+/// beside `config`. If nothing is there, RabbitMQ's own directory is tried, because
+/// `RABBITMQ_CONFIG_FILE` does not move the other files.
+fn companion_path(
+    config: &Path,
+    variable: &str,
+    name: &str,
+    environment: Environment<'_>,
+) -> PathBuf {
+    if let Some(path) = environment.get(variable) {
+        return path.into();
+    }
+    let beside = config.with_file_name(name);
+    let usual = Path::new(DEFAULT_FILE).with_file_name(name);
+    if environment.get("RABBITMQ_CONFIG_FILE").is_some() && !beside.exists() && usual.exists() {
+        usual
+    } else {
+        beside
+    }
+}
+
+fn plugins_path(config: &Path, environment: Environment<'_>) -> PathBuf {
+    companion_path(
+        config,
+        "RABBITMQ_ENABLED_PLUGINS_FILE",
+        "enabled_plugins",
+        environment,
+    )
+}
+
+/// Returns the `enabled_plugins` file that a server with this environment reads.
+pub fn enabled_plugins_path(environment: &[(String, String)]) -> Result<PathBuf, ConfigError> {
+    let environment = Environment(environment);
+    let config = config_file(environment)?.unwrap_or_else(|| DEFAULT_FILE.into());
+    let variables = variables::with_env_file(&config, environment)?;
+    Ok(plugins_path(&config, Environment(&variables)))
 }
 
 fn named_config_file(environment: Environment<'_>) -> Option<PathBuf> {
@@ -192,9 +232,17 @@ pub(in crate::config) fn translate(
     // The file may keep MQTT off, or on loopback, although the management port is public.
     out.set_derived("http_mqtt_always", false);
 
-    let plugins_file = environment
-        .get("RABBITMQ_ENABLED_PLUGINS_FILE")
-        .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
+    // The data of the machine's own broker must not depend on the directory in which it is started.
+    // The image has a default of its own, which is on a volume.
+    if path == Path::new(DEFAULT_FILE)
+        && path.exists()
+        && environment.get("MENZIL_DEFAULTS").is_none()
+        && rustix::fs::access(PACKAGE_DIRECTORY, rustix::fs::Access::WRITE_OK).is_ok()
+    {
+        out.default_data_dir = Some(Path::new(PACKAGE_DIRECTORY).join("menzil"));
+    }
+
+    let plugins_file = plugins_path(path, environment);
     let mut enabled = plugins::read(&plugins_file)?;
     if let Some(enabled) = &mut enabled {
         apply_trust_store_plugin(enabled, &mut entries, &mut out);
@@ -313,8 +361,6 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
     }
     Ok(())
 }
-
-const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 
 /// Ignores the trust store's keys unless its plugin is enabled. Menzil supports that plugin only if
 /// it reads certificates from a directory. In that case, the plugin's name is removed from

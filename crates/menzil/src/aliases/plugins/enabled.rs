@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use menzil_ctl::Exit;
 use menzil_server::config::plugins::{self, Support};
-use menzil_server::config::{self, Address, Settings};
+use menzil_server::config::{self, Address, Settings, Sources};
 
 use super::{failure, supported_plugins, warn};
 use crate::Failure;
@@ -53,11 +53,11 @@ pub(super) enum State {
 
 impl EnabledPlugins {
     pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
-        let variable = std::env::var_os(PATH_VARIABLE).filter(|path| !path.is_empty());
-        let path = path
-            .map(Path::to_owned)
-            .or_else(|| variable.map(PathBuf::from))
-            .unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
+        let path = match path {
+            Some(path) => path.to_owned(),
+            None => menzil_base::config::enabled_plugins_path(&server_sources()?.environment)
+                .map_err(|error| failure(Exit::Data, error.to_string()))?,
+        };
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
         // `MENZIL_DEFAULTS` is set in Menzil's container image. The image has no plugins file, but
         // replaces a RabbitMQ image in which these plugins are enabled.
@@ -183,19 +183,24 @@ impl EnabledPlugins {
     }
 }
 
+/// Returns the sources of the settings of `rabbitmq-server`.
+fn server_sources() -> Result<Sources, Failure> {
+    let sources = crate::server::setting_sources(&ServerArguments::default())?;
+    Ok(Launcher::rabbitmq_server().with_defaults(sources))
+}
+
 /// Returns the plugins whose listeners the server would open with the plugins file at `path`.
 ///
 /// Loading the settings can fail, for example while an image is built before its secrets exist. The
 /// result is then empty if the file exists, and otherwise has the default listeners.
 fn plugins_with_listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
-    let sources = crate::server::setting_sources(&ServerArguments::default());
-    let settings = sources.ok().and_then(|mut sources| {
+    let settings = server_sources().ok().and_then(|mut sources| {
         sources
             .environment
             .retain(|(name, _)| name != PATH_VARIABLE);
         let file = (PATH_VARIABLE.to_owned(), path.display().to_string());
         sources.environment.push(file);
-        config::load(&Launcher::rabbitmq_server().with_defaults(sources)).ok()
+        config::load(&sources).ok()
     });
     let settings = match settings {
         Some(settings) => settings,

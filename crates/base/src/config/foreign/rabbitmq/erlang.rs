@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use menzil_parse::erlang::{self, Term};
 
 use super::super::entry::{Entries, Entry, read};
-use super::{Environment, Translation, translate_entries};
+use super::{Environment, Translation, companion_path, translate_entries};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
@@ -85,9 +85,12 @@ pub(super) fn read_files(
         Path::new(name) == config.with_extension("") || config == Path::new(DEFAULT_FILE)
     });
     let classic = (looks_for_both || !config.exists()).then(|| config.with_extension("config"));
-    let advanced = environment
-        .get("RABBITMQ_ADVANCED_CONFIG_FILE")
-        .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
+    let advanced = companion_path(
+        config,
+        "RABBITMQ_ADVANCED_CONFIG_FILE",
+        "advanced.config",
+        environment,
+    );
     for path in classic.into_iter().chain([advanced]) {
         if path != config && path.exists() {
             read_file(

@@ -7,10 +7,10 @@
 //! ```
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::super::entry::{Comments, Entries, Entry, content_lines, files_with_suffix, read};
-use super::Environment;
+use super::{Environment, companion_path};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
@@ -28,9 +28,7 @@ pub(super) fn read_all(
         entries: Entries::default(),
     };
     parser.parse(path, text, 0)?;
-    let extra_files = environment
-        .get("RABBITMQ_CONFIG_FILES")
-        .map_or_else(|| path.with_file_name("conf.d"), PathBuf::from);
+    let extra_files = companion_path(path, "RABBITMQ_CONFIG_FILES", "conf.d", environment);
     // The path may not exist, so a name that looks like a directory also counts as one.
     let is_directory = extra_files.is_dir()
         || extra_files

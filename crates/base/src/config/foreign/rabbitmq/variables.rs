@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::entry::{Comments, Entries, Entry, content_lines, read as read_file};
 use super::super::translation::format_address;
-use super::DEFAULT_FILE;
-use super::{Environment, Translation, erlang};
+use super::{Environment, Translation, companion_path, erlang};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
@@ -31,24 +30,17 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["USERNAME", "PASSWORD"], "set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS to create a user"),
 ];
 
-const ENV_FILE_NAME: &str = "rabbitmq-env.conf";
-
 /// The assignments in `rabbitmq-env.conf`, followed by the environment, which overrides them.
 pub(super) fn with_env_file(
     config: &Path,
     environment: Environment<'_>,
 ) -> Result<Vec<(String, String)>, ConfigError> {
-    let beside = config.with_file_name(ENV_FILE_NAME);
-    let path = match environment.get("RABBITMQ_CONF_ENV_FILE") {
-        Some(path) => PathBuf::from(path),
-        // The file beside the default path may have named `config`.
-        None if !beside.exists()
-            && environment.get("RABBITMQ_CONFIG_FILE") == Some(DEFAULT_FILE) =>
-        {
-            Path::new(DEFAULT_FILE).with_file_name(ENV_FILE_NAME)
-        }
-        None => beside,
-    };
+    let path = companion_path(
+        config,
+        "RABBITMQ_CONF_ENV_FILE",
+        "rabbitmq-env.conf",
+        environment,
+    );
     let mut variables = Vec::new();
     let bytes = if path.exists() {
         read_file(&path)?
