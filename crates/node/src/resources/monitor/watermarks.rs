@@ -51,7 +51,9 @@ impl Reading {
         let threshold = if was_above {
             limit - margin_while_raised(limit)
         } else {
-            limit.saturating_add(self.checkpoint_bytes.min(limit / 3))
+            let spare_bytes = self.usage.memory_total.saturating_sub(limit);
+            let allowed_bytes = (limit / 3).max(spare_bytes / 2);
+            limit.saturating_add(self.checkpoint_bytes.min(allowed_bytes))
         };
         self.usage.memory_used > threshold
     }
@@ -96,7 +98,8 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
         .trimmer
         .trim_and_measure(trim_above_bytes, new_alarm_bytes);
     let checkpoint_bytes = if was_copying || is_copying() {
-        node.alarms.checkpoint_bytes.load(Ordering::Relaxed)
+        // The estimate is up to half a second old, and omits the room that growing buffers keep.
+        2 * node.alarms.checkpoint_bytes.load(Ordering::Relaxed)
     } else {
         0
     };
@@ -432,5 +435,11 @@ mod tests {
         assert!(reading(351, 50).is_memory_above(300, false));
         assert!(reading(401, 500).is_memory_above(300, false));
         assert!(reading(295, 50).is_memory_above(300, true));
+
+        for (memory_used, is_above) in [(500, false), (501, true)] {
+            let mut with_spare_memory = reading(memory_used, 500);
+            with_spare_memory.usage.memory_total = 700;
+            assert_eq!(with_spare_memory.is_memory_above(300, false), is_above);
+        }
     }
 }
