@@ -52,11 +52,11 @@ impl service::Service for Service {
 
 impl Service {
     pub(crate) fn new(settings: &Settings, name: &str) -> Self {
-        let has_client_certificate = false;
+        let offers_external = false;
         let config = Arc::new(SessionConfig {
             product: settings.product.clone(),
             version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
-            mechanisms: sasl::offered_mechanisms(settings, has_client_certificate),
+            mechanisms: sasl::configured_mechanisms(settings, offers_external),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),
             frame_bytes_max_before_tune: settings.initial_frame_max.as_u32(),

@@ -158,8 +158,14 @@ async fn check_renewal(
     Ok(())
 }
 
-/// The mechanisms in `amqp_mechanisms` that the client can use.
-pub(crate) fn offered_mechanisms(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
+/// The mechanisms that a client can use now.
+pub(crate) fn offered_mechanisms(node: &Node, has_certificate: bool) -> Vec<Mechanism> {
+    let offers_external = has_certificate && !is_login_disabled(node, Mechanism::External.name());
+    configured_mechanisms(&node.settings, offers_external)
+}
+
+/// The mechanisms in `amqp_mechanisms`, with or without EXTERNAL.
+pub(crate) fn configured_mechanisms(settings: &Settings, offers_external: bool) -> Vec<Mechanism> {
     settings
         .amqp_mechanisms
         .iter()
@@ -168,7 +174,7 @@ pub(crate) fn offered_mechanisms(settings: &Settings, has_certificate: bool) -> 
                 .into_iter()
                 .find(|mechanism| mechanism.name() == name)
         })
-        .filter(|mechanism| has_certificate || *mechanism != Mechanism::External)
+        .filter(|mechanism| offers_external || *mechanism != Mechanism::External)
         .collect()
 }
 
@@ -181,7 +187,7 @@ pub(crate) fn session_config(
 ) -> Arc<SessionConfig> {
     let mut config = Arc::clone(listener_config);
     if connection.certificate().is_some() {
-        Arc::make_mut(&mut config).mechanisms = offered_mechanisms(&node.settings, true);
+        Arc::make_mut(&mut config).mechanisms = offered_mechanisms(node, true);
     }
     config
 }

@@ -33,7 +33,7 @@ pub(crate) enum AuthRequest {
 
 /// Creates the handshake's state machine, with the SASL mechanisms that this client is offered.
 pub(super) fn new_handshake(node: &Node, connection: &ConnectionHandle) -> Handshake {
-    let offered = sasl::offered_mechanisms(&node.settings, connection.certificate().is_some());
+    let offered = sasl::offered_mechanisms(node, connection.certificate().is_some());
     let frame_max = node
         .settings
         .initial_frame_max

@@ -150,7 +150,7 @@ impl Handshake {
                 );
             }
             (Command::SaslHandshake(tag), Stage::Login | Stage::Open) => {
-                let names: Vec<_> = sasl::offered_mechanisms(&node.settings, has_certificate)
+                let names: Vec<_> = sasl::offered_mechanisms(node, has_certificate)
                     .into_iter()
                     .map(Mechanism::name)
                     .collect();
@@ -164,7 +164,7 @@ impl Handshake {
                 },
                 Stage::Login | Stage::Open,
             ) => {
-                let chosen = sasl::offered_mechanisms(&node.settings, has_certificate)
+                let chosen = sasl::offered_mechanisms(node, has_certificate)
                     .into_iter()
                     .find(|offered| offered.name().as_bytes() == mechanism);
                 return Err(self.parse_login(tag, chosen, response));

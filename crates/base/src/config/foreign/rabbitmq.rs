@@ -245,6 +245,14 @@ pub(in crate::config) fn translate(
     let plugins_file = plugins_path(path, environment);
     let mut enabled = plugins::read(&plugins_file)?;
     if let Some(enabled) = &mut enabled {
+        let added = environment
+            .get("RABBITMQ_ENABLED_PLUGINS")
+            .unwrap_or_default();
+        let names = added
+            .split(',')
+            .map(str::trim)
+            .filter(|name| name.starts_with("rabbitmq_"));
+        enabled.extend(names.map(str::to_owned));
         apply_trust_store_plugin(enabled, &mut entries, &mut out);
     }
     let mut out = translate_entries(entries, out)?;

@@ -328,6 +328,39 @@ fn the_scopes_of_listeners_with_one_port_do_not_depend_on_their_order() {
 }
 
 #[test]
+fn a_value_in_rabbitmq_env_conf_may_span_lines() {
+    let variables = r#"SERVER_ADDITIONAL_ERL_ARGS="+P 1048576 \
+        -rabbit default_user <<\"admin\">>
+        -rabbit default_pass <<\"p#w\">>" # It's a comment.
+        if [ "$A" = 'b' ]; then
+        NODE_PORT='5673'"#;
+    let files = [("rabbitmq.conf", ""), ("rabbitmq-env.conf", variables)];
+    assert_settings(
+        &files,
+        "",
+        "default_user = 'admin'\ndefault_pass = 'p#w'\namqp = '*:5673'",
+    );
+    let unclosed = [
+        ("rabbitmq.conf", ""),
+        ("rabbitmq-env.conf", "NODE_PORT=\"1\n"),
+    ];
+    assert!(load(&unclosed, "").is_err());
+}
+
+#[test]
+fn the_variable_for_plugins_adds_to_their_file() {
+    let files = [
+        ("rabbitmq.conf", "stomp.listeners.tcp.1 = 61614"),
+        ("enabled_plugins", "[]."),
+    ];
+    assert_settings(
+        &files,
+        "RABBITMQ_ENABLED_PLUGINS=rabbitmq_stomp",
+        "stomp = '*:61614'\nmqtt = 'off'",
+    );
+}
+
+#[test]
 fn an_absolute_persistence_file_selects_the_data_directory() {
     let (settings, _) = load(&[("mosquitto.conf", "persistence_file /volume/m.db")], "").unwrap();
     assert_eq!(settings.data_dir.to_str(), Some("/volume/menzil"));

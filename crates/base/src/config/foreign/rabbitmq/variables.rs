@@ -48,13 +48,24 @@ pub(super) fn with_env_file(
         Vec::new()
     };
     let text = Text::decode(&bytes);
-    for (place, line) in content_lines(&path, &text, Comments::AlsoAfterValue)? {
+    let mut lines = content_lines(&path, &text, Comments::AlsoAfterValue)?.into_iter();
+    while let Some((place, line)) = lines.next() {
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once('=') else {
             continue;
         };
+        // A line such as `if [ "$A" = b ]` assigns nothing.
+        if !name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        {
+            continue;
+        }
         let name = name.strip_prefix(PREFIX).unwrap_or(name);
-        let value = value.split(" #").next().unwrap_or_default().trim();
+        let Some(value) = shell_value(value, lines.by_ref().map(|(_, line)| line)) else {
+            let what = format!("{name}: close the quotation mark");
+            return Err(ConfigError { place, what });
+        };
         let is_path = name.starts_with("MNESIA_") || name.ends_with("_FILE");
         let is_path_or_address = is_path || name.starts_with("NODE_");
         let needs_shell = value.contains(['$', '`']);
@@ -62,14 +73,38 @@ pub(super) fn with_env_file(
             let what = format!("{name}: Menzil does not run this file in a shell: write the value");
             return Err(ConfigError { place, what });
         }
-        let unquoted = ['"', '\'']
-            .iter()
-            .find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-        let value = unquoted.unwrap_or(value).to_owned();
         variables.push((format!("{PREFIX}{name}"), value));
     }
     variables.extend_from_slice(environment.0);
     Ok(variables)
+}
+
+/// Removes the quotation marks, escapes and comment from a value, which may continue on the
+/// `following` lines. Returns `None` if a quotation does not end.
+fn shell_value<'a>(first: &'a str, mut following: impl Iterator<Item = &'a str>) -> Option<String> {
+    let mut value = String::new();
+    let mut quote = None;
+    let mut characters = first.trim_start().chars();
+    loop {
+        match (characters.next(), quote) {
+            (None, None) => break,
+            (Some('#'), None) if value.ends_with([' ', '\t']) => break,
+            (None, Some(_)) => {
+                value.push(' ');
+                characters = following.next()?.chars();
+            }
+            (Some(mark @ ('"' | '\'')), None) => quote = Some(mark),
+            (Some(mark), Some(open)) if mark == open => quote = None,
+            (Some('\\'), None | Some('"')) => match characters.next() {
+                None => characters = following.next().unwrap_or_default().chars(),
+                Some(escaped @ ('"' | '\\')) => value.push(escaped),
+                Some(escaped) if quote.is_none() => value.push(escaped),
+                Some(other) => value.extend(['\\', other]),
+            },
+            (Some(character), _) => value.push(character),
+        }
+    }
+    Some(value.trim_end().to_owned())
 }
 
 /// Adds the entries that the variables stand for.
