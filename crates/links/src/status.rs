@@ -2,6 +2,7 @@
 //! see them. Invariant: the status contains no password.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use menzil_base::{clock, log};
 use menzil_model::{Name, text_of};
@@ -209,6 +210,8 @@ pub struct Link {
     /// The recent changes of state. If both locks are needed, `status` is locked first.
     history: Mutex<History>,
     pub(crate) restart: Notify,
+    /// Whether the link is being stopped because the node stops.
+    pub(crate) stops_with_node: AtomicBool,
     pub(crate) streams: Mutex<KnownStreams>,
 }
 
@@ -226,6 +229,7 @@ impl Link {
             endpoints: Mutex::default(),
             status: status.into(),
             history: history.into(),
+            stops_with_node: AtomicBool::new(false),
             restart: Notify::new(),
             streams: Mutex::default(),
         }

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::trial;
@@ -251,6 +252,7 @@ impl Links {
         self.planning.lock().is_stopped = true;
         let running = std::mem::take(&mut *self.running.lock());
         for entry in running.values().filter(|entry| entry.plan.is_some()) {
+            entry.link.stops_with_node.store(true, Ordering::Release);
             entry.command.send_replace(TaskCommand::Stop);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;

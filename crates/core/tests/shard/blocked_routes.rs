@@ -267,8 +267,22 @@ fn a_slow_bridge_stops_its_publishers_only_while_its_session_is_nearly_full() {
         count += 1;
         assert!(count <= 100, "the session has dropped a message");
     }
-    assert_eq!(count, 97);
+    assert_eq!(count, 76);
     world.shard.end_bridge_backpressure(&client_id);
     assert!(!world.shard.has_blocks());
     assert_eq!(world.shard.unblock_count(), 1);
+
+    // After an outage, publishers continue as soon as the backlog shrinks.
+    for _ in count..100 {
+        world.publish("amq.topic", "up", "x");
+    }
+    world.shard.begin_bridge_backpressure(&client_id, "cloud");
+    assert!(is_blocked(world, "amq.topic", "up", &Table::empty()));
+    clients.connect(2, lasting().receives(1));
+    assert!(!is_blocked(
+        &mut clients.world,
+        "amq.topic",
+        "up",
+        &Table::empty()
+    ));
 }

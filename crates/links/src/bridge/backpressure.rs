@@ -6,6 +6,7 @@
 //!
 //! It makes every publish of the virtual host check its route, so it applies only around a backlog.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
@@ -22,6 +23,7 @@ const LINGER: Duration = Duration::from_secs(30);
 
 pub(super) struct Backpressure<'a> {
     shard: &'a ShardDriver,
+    link: &'a Link,
     client_id: &'a [u8],
     check_at: Instant,
     /// `Some` while publishers wait before the session is full.
@@ -31,9 +33,10 @@ pub(super) struct Backpressure<'a> {
 }
 
 impl<'a> Backpressure<'a> {
-    pub(super) fn new(shard: &'a ShardDriver, client_id: &'a [u8]) -> Self {
+    pub(super) fn new(shard: &'a ShardDriver, link: &'a Link, client_id: &'a [u8]) -> Self {
         Self {
             shard,
+            link,
             client_id,
             check_at: Instant::now(),
             ends_at: None,
@@ -46,7 +49,7 @@ impl<'a> Backpressure<'a> {
     }
 
     /// Begins or ends the backpressure, and returns when to do so again.
-    pub(super) fn update(&mut self, link: &Link, awaits_answers: bool) -> Option<Instant> {
+    pub(super) fn update(&mut self, awaits_answers: bool) -> Option<Instant> {
         if !awaits_answers && self.ends_at.is_none() {
             return None;
         }
@@ -57,7 +60,7 @@ impl<'a> Backpressure<'a> {
                 .shard
                 .inspect(|shard| shard.is_session_half_full(self.client_id));
             if self.has_backlog && awaits_answers {
-                self.extend(link, now);
+                self.extend(now);
             } else if self.ends_at.is_some_and(|at| at <= now) {
                 self.end();
             }
@@ -65,13 +68,13 @@ impl<'a> Backpressure<'a> {
         Some(self.check_at)
     }
 
-    fn extend(&mut self, link: &Link, now: Instant) {
+    fn extend(&mut self, now: Instant) {
         if self.ends_at.replace(now + LINGER).is_none() {
             self.shard
-                .begin_bridge_backpressure(self.client_id, &link.key.name.to_string());
+                .begin_bridge_backpressure(self.client_id, &self.link.key.name.to_string());
             let message =
                 "a bridge's session is half full: its publishers will wait before it is full";
-            link.log(log::warn, message, None);
+            self.link.log(log::warn, message, None);
         }
     }
 
@@ -85,6 +88,9 @@ impl<'a> Backpressure<'a> {
 
 impl Drop for Backpressure<'_> {
     fn drop(&mut self) {
-        self.end();
+        // Links stop before clients do, and the publishers that wait must not continue in between.
+        if !self.link.stops_with_node.load(Ordering::Acquire) {
+            self.end();
+        }
     }
 }

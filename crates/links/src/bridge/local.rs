@@ -41,6 +41,7 @@ pub(super) struct LocalSession<'a> {
 impl<'a> LocalSession<'a> {
     pub(super) fn new(
         bridge: &'a Bridge,
+        link: &'a Link,
         node: &'a Arc<Node>,
         shard: &'a Arc<ShardDriver>,
     ) -> Self {
@@ -52,7 +53,7 @@ impl<'a> LocalSession<'a> {
             is_new: false,
             delays_retained: false,
             dropped_offline: 0,
-            backpressure: Backpressure::new(shard, bridge.local_client_id.as_bytes()),
+            backpressure: Backpressure::new(shard, link, bridge.local_client_id.as_bytes()),
         }
     }
 

@@ -299,7 +299,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             let check_at = self
                 .local
                 .backpressure
-                .update(self.link, self.outgoing.awaits_answers());
+                .update(self.outgoing.awaits_answers());
             let report_at = self.update_status(&mut sample, delay.blocked_reason.as_deref());
             let times = [
                 check_at,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_client::raw::Transport;
+use menzil_mqtt::codec::Qos;
 use menzil_node::auth::sessions::bridges::Bridges;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
@@ -14,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::handshake::{Handshake, Limits};
 use super::local::LocalSession;
 use super::relay::{Relay, SAMPLE_PERIOD, StopFuture};
-use super::{Bridge, STATE_DISCONNECTED};
+use super::{Bridge, Direction, STATE_DISCONNECTED};
 use crate::leadership::wait_for_admission;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, State};
@@ -75,12 +76,17 @@ async fn keep_connected(
     shard: &Arc<ShardDriver>,
     commands: &watch::Receiver<TaskCommand>,
 ) {
-    let mut local = LocalSession::new(bridge, node, shard);
+    let mut local = LocalSession::new(bridge, link, node, shard);
     // Open the local session once, so that it collects messages even while the other broker is
     // down. No message is taken, so a Receive Maximum of 1 is enough.
     let session = local.open(1);
     local.publish_state(&session, STATE_DISCONNECTED);
     drop(session);
+    // Publishers may have waited before a restart or a change of leader, and return at once.
+    let needs_answers = bridge
+        .routes(Direction::Out)
+        .any(|route| route.qos != Qos::AtMostOnce);
+    local.backpressure.update(needs_answers);
 
     let mut handshakes: Vec<_> = bridge
         .addresses

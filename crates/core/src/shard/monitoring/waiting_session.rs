@@ -26,6 +26,9 @@ pub(super) struct WaitingSession {
 pub(super) struct SlowBridge {
     reason: BlockReason,
     full_reason: BlockReason,
+    /// The session's length at the beginning. It may be full after an outage, and publishers must not wait
+    /// until a slow link has carried a quarter of it.
+    initial_count: u64,
 }
 
 impl Shard {
@@ -45,7 +48,12 @@ impl Shard {
             ))
         };
         if let Some(id) = self.session_id(client_id) {
+            let count = self
+                .queues
+                .by_id
+                .inspect(id, |session| session.index.ready_count());
             let bridge = SlowBridge {
+                initial_count: count.unwrap_or_default(),
                 reason: reason("the session of an MQTT bridge"),
                 full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
             };
@@ -129,13 +137,13 @@ impl Shard {
         })
     }
 
-    /// The margin is small, because the session may be full after an outage, and its link may be slow.
     fn block_of_slow_bridge(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let bridge = self.monitoring.blocks.slow_bridges.get(&id)?;
         let session = self.queues.by_id.get_or_copy(&id)?;
         let exemption = if session.would_exceed_length_limit(1, bytes) {
             Exemption::Nobody
-        } else if is_nearly_full(&session) {
+        } else if would_overflow(&session, 3) && session.index.ready_count() >= bridge.initial_count
+        {
             Exemption::Acknowledging
         } else {
             return None;
