@@ -2,7 +2,7 @@
 //!
 //! MQTT does not say whether a broker blocks a client, throttles it or is only slow, so all three count.
 //! Backpressure outlasts a connection, because a broker that blocks a client does not answer its PINGREQ
-//! either. A broker that is unreachable stops no publisher, and neither do messages of QoS 0 alone.
+//! either. A broker that is unreachable stops no publisher, and neither does a bridge whose lines all have QoS 0.
 //!
 //! It makes every publish of the virtual host check its route, so it applies only around a backlog.
 
@@ -10,12 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_mqtt::codec::Qos;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::Instant;
 
+use super::{Bridge, Direction};
 use crate::status::Link;
 
-/// How often a bridge that awaits acknowledgements checks its session. A burst that fills half of the
+/// How often a bridge with outgoing messages checks its session. A burst that fills half of the
 /// session in this time is seen too late.
 const CHECK_PERIOD: Duration = Duration::from_millis(20);
 /// How long backpressure outlasts a backlog, because the publishers that have waited send bursts.
@@ -25,6 +27,7 @@ pub(super) struct Backpressure<'a> {
     shard: &'a ShardDriver,
     link: &'a Link,
     client_id: &'a [u8],
+    is_enabled: bool,
     check_at: Instant,
     /// `Some` while publishers wait before the session is full.
     ends_at: Option<Instant>,
@@ -33,11 +36,14 @@ pub(super) struct Backpressure<'a> {
 }
 
 impl<'a> Backpressure<'a> {
-    pub(super) fn new(shard: &'a ShardDriver, link: &'a Link, client_id: &'a [u8]) -> Self {
+    pub(super) fn new(shard: &'a ShardDriver, link: &'a Link, bridge: &'a Bridge) -> Self {
         Self {
             shard,
             link,
-            client_id,
+            client_id: bridge.local_client_id.as_bytes(),
+            is_enabled: bridge
+                .routes(Direction::Out)
+                .any(|route| route.qos != Qos::AtMostOnce),
             check_at: Instant::now(),
             ends_at: None,
             has_backlog: false,
@@ -49,8 +55,8 @@ impl<'a> Backpressure<'a> {
     }
 
     /// Begins or ends the backpressure, and returns when to do so again.
-    pub(super) fn update(&mut self, awaits_answers: bool) -> Option<Instant> {
-        if !awaits_answers && self.ends_at.is_none() {
+    pub(super) fn update(&mut self, is_sending: bool) -> Option<Instant> {
+        if !is_sending && !self.has_backlog && self.ends_at.is_none() {
             return None;
         }
         let now = Instant::now();
@@ -59,7 +65,7 @@ impl<'a> Backpressure<'a> {
             self.has_backlog = self
                 .shard
                 .inspect(|shard| shard.is_session_half_full(self.client_id));
-            if self.has_backlog && awaits_answers {
+            if self.has_backlog && self.is_enabled {
                 self.extend(now);
             } else if self.ends_at.is_some_and(|at| at <= now) {
                 self.end();
@@ -69,9 +75,10 @@ impl<'a> Backpressure<'a> {
     }
 
     fn extend(&mut self, now: Instant) {
+        // This is repeated, because an operator can delete the session, which the bridge then creates again.
+        self.shard
+            .begin_bridge_backpressure(self.client_id, &self.link.key.name.to_string());
         if self.ends_at.replace(now + LINGER).is_none() {
-            self.shard
-                .begin_bridge_backpressure(self.client_id, &self.link.key.name.to_string());
             let message =
                 "a bridge's session is half full: its publishers will wait before it is full";
             self.link.log(log::warn, message, None);

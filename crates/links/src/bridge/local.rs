@@ -53,7 +53,7 @@ impl<'a> LocalSession<'a> {
             is_new: false,
             delays_retained: false,
             dropped_offline: 0,
-            backpressure: Backpressure::new(shard, link, bridge.local_client_id.as_bytes()),
+            backpressure: Backpressure::new(shard, link, bridge),
         }
     }
 

@@ -296,10 +296,10 @@ impl<'a, 'b> Relay<'a, 'b> {
                 Some(_) => continue,
             };
 
-            let check_at = self
-                .local
-                .backpressure
-                .update(self.outgoing.awaits_answers());
+            let is_sending = self.outgoing.awaits_answers()
+                || self.waiting_out.len() > 0
+                || !self.transport.output().is_empty();
+            let check_at = self.local.backpressure.update(is_sending);
             let report_at = self.update_status(&mut sample, delay.blocked_reason.as_deref());
             let times = [
                 check_at,

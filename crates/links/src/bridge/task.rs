@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_client::raw::Transport;
-use menzil_mqtt::codec::Qos;
 use menzil_node::auth::sessions::bridges::Bridges;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
@@ -15,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::handshake::{Handshake, Limits};
 use super::local::LocalSession;
 use super::relay::{Relay, SAMPLE_PERIOD, StopFuture};
-use super::{Bridge, Direction, STATE_DISCONNECTED};
+use super::{Bridge, STATE_DISCONNECTED};
 use crate::leadership::wait_for_admission;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, State};
@@ -83,10 +82,8 @@ async fn keep_connected(
     local.publish_state(&session, STATE_DISCONNECTED);
     drop(session);
     // Publishers may have waited before a restart or a change of leader, and return at once.
-    let needs_answers = bridge
-        .routes(Direction::Out)
-        .any(|route| route.qos != Qos::AtMostOnce);
-    local.backpressure.update(needs_answers);
+    let is_sending = true;
+    local.backpressure.update(is_sending);
 
     let mut handshakes: Vec<_> = bridge
         .addresses

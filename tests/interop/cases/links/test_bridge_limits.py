@@ -307,6 +307,26 @@ def test_publishers_wait_for_a_broker_that_acknowledges_nothing(node, listen):
     status(edge, lambda one: not one["blocked"])
 
 
+def test_publishers_wait_for_a_bridge_whose_socket_is_full_of_qos_0(node, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    edge = node("mqtt_session_messages_max = 100\n" + bridge)
+    peer, writer = Peer(listener).answer(), edge.mqtt()
+    status(edge, lambda one: one["state"] == "running")
+
+    def has_backlog():
+        if "its publishers will wait" in edge.logged():
+            return True
+        writer.publish("out", bytes(1 << 18))
+        writer.ping()
+        return False
+
+    until(has_backlog, pause=0.005)
+    assert "more than half full" in status(edge, lambda one: one["blocked"])["blocked"]
+    peer.abort()
+
+
 def test_the_backlog_that_ends_with_a_clean_session_is_reported(node, listen):
     listener, address = listen()
     edge = node(table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,

@@ -47,7 +47,9 @@ impl Shard {
                 "{bridge} is full, because the other broker is blocked or too slow"
             ))
         };
-        if let Some(id) = self.session_id(client_id) {
+        if let Some(id) = self.session_id(client_id)
+            && !self.monitoring.blocks.slow_bridges.contains_key(&id)
+        {
             let count = self
                 .queues
                 .by_id
