@@ -1,15 +1,12 @@
 //! `mosquitto`: the server with mosquitto's flags.
 
-use std::fs::Permissions;
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
+mod data_dir;
+
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Parser;
 use menzil_base::text_file::Text;
-use menzil_server::config;
-use tempfile::TempDir;
 
 use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
@@ -17,8 +14,6 @@ use crate::{Failure, server};
 
 /// The mosquitto release that Menzil imitates.
 const MOSQUITTO_VERSION: &str = "2.1.2";
-/// How long another server in the same data directory may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Run the Menzil broker with mosquitto's flags
 #[derive(Parser)]
@@ -59,10 +54,10 @@ pub(super) fn run() -> Result<(), Failure> {
     };
     let server_arguments = arguments.to_server_arguments();
     if let Some(file) = &arguments.config_file {
-        let Some(reason) = need_for_temporary_directory(file, &server_arguments) else {
+        let Some(reason) = data_dir::claim_or_explain(file, &server_arguments) else {
             return server::run(&server_arguments, &launcher);
         };
-        let data = temporary_directory()?;
+        let data = data_dir::temporary()?;
         warn(&format!(
             "{reason}, so the data is kept only until the server stops: set persistence_location to another directory to keep it"
         ));
@@ -71,7 +66,7 @@ pub(super) fn run() -> Result<(), Failure> {
     }
     // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
     // does the same, so that several instances can run at once.
-    let data = temporary_directory()?;
+    let data = data_dir::temporary()?;
     launcher.default_variables = vec![
         ("MENZIL_DATA_DIR", data.path().display().to_string()),
         ("MENZIL_MQTT", "127.0.0.1:1883".to_owned()),
@@ -120,43 +115,6 @@ fn may_have_listener(file: &Path) -> bool {
         .lines()
         .filter_map(|line| line.split_whitespace().next())
         .any(|key| matches!(key, "listener" | "port" | "include_dir"))
-}
-
-/// Says why the data directory is unusable, if mosquitto would store nothing and so would start.
-fn need_for_temporary_directory(file: &Path, arguments: &ServerArguments) -> Option<String> {
-    let is_chosen = std::env::var_os("MENZIL_DATA_DIR").is_some_and(|value| !value.is_empty());
-    if is_chosen || !file.is_file() || menzil_base::config::mosquitto_has_persistence(file).ok()? {
-        return None;
-    }
-    let directory = config::load(&server::setting_sources(arguments).ok()?)
-        .ok()?
-        .data_dir;
-    let name = directory.display();
-    // A server that is starting or stopping does not answer. It may be this one's predecessor.
-    let client = menzil_ctl::client_for_data_dir(&directory, ANSWER_TIMEOUT);
-    if client.get(&["whoami"]).is_ok() {
-        return Some(format!("another server uses the data directory {name}"));
-    }
-    // Stored messages must not seem to have vanished because their owner has changed.
-    if directory.join("format").exists() {
-        return None;
-    }
-    let absolute = std::path::absolute(&directory).ok()?;
-    let nearest = absolute.ancestors().find(|path| path.exists())?;
-    let error = tempfile::tempfile_in(nearest).err()?;
-    matches!(
-        error.kind(),
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-    )
-    .then(|| format!("the data directory {name} is not writable"))
-}
-
-fn temporary_directory() -> Result<TempDir, Failure> {
-    let private = Permissions::from_mode(0o700);
-    tempfile::Builder::new()
-        .permissions(private)
-        .tempdir()
-        .map_err(Failure::new)
 }
 
 fn warn(text: &str) {
