@@ -23,7 +23,7 @@ use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
 use ureq::{Agent, Body};
 
 pub use amqp::{AmqpTarget, Endpoint, ProbeError};
-pub use local::{set_settings_reader, usual_folder};
+pub use local::{set_env_file_reader, set_settings_reader, usual_folder};
 pub use target::{Target, client_for_data_dir};
 
 use crate::error::{Cause, Error, Exit};

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-pub use client::{Client, Target, client_for_data_dir, usual_folder};
+pub use client::{Client, Target, client_for_data_dir, set_env_file_reader, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
 pub use commands::trace::Trace;

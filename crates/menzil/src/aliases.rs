@@ -38,6 +38,17 @@ pub(crate) fn run() -> Option<Result<(), Failure>> {
     })
 }
 
+/// Returns the data directory that RabbitMQ's variables select for `rabbitmq-server`.
+pub(crate) fn rabbitmq_data_dir() -> Option<std::path::PathBuf> {
+    menzil_base::config::rabbitmq_data_dir(&server_sources().ok()?.environment)
+}
+
+/// Returns the sources of the settings of `rabbitmq-server`.
+fn server_sources() -> Result<menzil_server::config::Sources, Failure> {
+    let sources = server::setting_sources(&ServerArguments::default())?;
+    Ok(Launcher::rabbitmq_server().with_defaults(sources))
+}
+
 /// Manage a running Menzil server with the commands of RabbitMQ's tools
 #[derive(Parser)]
 #[command(args_override_self = true)]

@@ -250,7 +250,7 @@ declare_settings! {
     /// The user whose permissions and limits apply to anonymous clients, if it exists; empty for
     /// none.
     mqtt_anonymous_user: String = ANONYMOUS.to_owned(), Rule::Text;
-    /// If set, remote anonymous clients are admitted only while their user has this password.
+    /// If set, anonymous clients are admitted only while their user has this password.
     mqtt_anonymous_password: String = String::new(), Rule::Passphrase, Redacted;
     /// Whether an MQTT client with an unknown user name is treated as anonymous, whatever its
     /// password.
@@ -383,6 +383,8 @@ declare_settings! {
     /// The user of STOMP clients that send no login. No password is checked, except that `guest`
     /// must have the password `guest`.
     stomp_default_user: String = "guest".to_owned(), Rule::Text;
+    /// The password with which such clients log in. If it is empty, only `guest`'s is checked.
+    stomp_default_pass: String = String::new(), Rule::Passphrase, Redacted;
     /// Whether a STOMP client with a certificate and no login is that certificate's user.
     stomp_certificate_login: bool = false, Rule::Boolean;
     /// Whether a first frame other than CONNECT connects without a login.

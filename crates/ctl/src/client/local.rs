@@ -39,6 +39,14 @@ pub fn set_settings_reader(reader: SettingsReader) {
     SETTINGS_READER.get_or_init(|| reader);
 }
 
+static ENV_FILE_READER: OnceLock<fn() -> Option<PathBuf>> = OnceLock::new();
+
+/// Lets `rabbitmq-env.conf` select a server. The function returns the data directory that it names.
+#[doc(hidden)]
+pub fn set_env_file_reader(reader: fn() -> Option<PathBuf>) {
+    ENV_FILE_READER.get_or_init(|| reader);
+}
+
 /// Returns the data directory to use if no flag names one.
 ///
 /// An environment variable takes precedence. Otherwise it is the first of the usual directories
@@ -154,33 +162,9 @@ pub(super) fn demo_data_directory() -> Result<Option<PathBuf>, Error> {
 
 /// Returns Menzil's subdirectory of the data directory that RabbitMQ's variables name.
 fn data_directory_from_rabbitmq_env() -> Option<PathBuf> {
-    let variable = |name: &str| {
-        env_path(&format!("RABBITMQ_{name}")).or_else(|| path_in_rabbitmq_env_file(name))
-    };
-    let base = variable("MNESIA_BASE").or_else(|| variable("MNESIA_DIR"))?;
-    Some(base.join("menzil"))
-}
-
-/// Returns the last value that `rabbitmq-env.conf` assigns to a variable, named without its prefix.
-fn path_in_rabbitmq_env_file(name: &str) -> Option<PathBuf> {
-    let beside =
-        env_path("RABBITMQ_CONFIG_FILE").map(|file| file.with_file_name("rabbitmq-env.conf"));
-    let file = env_path("RABBITMQ_CONF_ENV_FILE")
-        .or_else(|| beside.filter(|file| file.exists()))
-        .unwrap_or_else(|| "/etc/rabbitmq/rabbitmq-env.conf".into());
-    let text = std::fs::read_to_string(file).ok()?;
-    text.lines().rev().find_map(|line| {
-        let assignment = line
-            .trim()
-            .trim_start_matches("export ")
-            .trim_start_matches("RABBITMQ_");
-        let value = assignment
-            .strip_prefix(name)?
-            .strip_prefix('=')?
-            .split(" #")
-            .next()?;
-        Some(value.trim().trim_matches(['"', '\'']).into())
-    })
+    let base = env_path("RABBITMQ_MNESIA_BASE").or_else(|| env_path("RABBITMQ_MNESIA_DIR"));
+    base.map(|base| base.join("menzil"))
+        .or_else(|| ENV_FILE_READER.get()?())
 }
 
 /// Returns the directory that contains the control socket. `link` is either a symbolic link to the

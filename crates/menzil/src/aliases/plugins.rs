@@ -154,9 +154,10 @@ impl Arguments {
         before: &EnabledPlugins,
         names: &BTreeSet<String>,
     ) -> Result<(), Failure> {
-        let named = match &self.verb {
-            Verb::Disable(selection) => selection.plugins.as_slice(),
-            _ => &[],
+        let named = if let Verb::Disable(selection) = &self.verb {
+            selection.plugins.as_slice()
+        } else {
+            &[]
         };
         let after = before.write(names, &before.disabled_after(names, named))?;
         let added: Vec<_> = names.difference(&before.names).collect();

@@ -85,13 +85,23 @@ impl CommandLine {
         let mut line = Self::default();
         let words: Vec<_> = words.into_iter().collect();
         let is_version_1 = words.iter().any(|word| word.starts_with("name="));
+        let has_assignment = words.iter().any(|word| {
+            word.split_once('=').is_some_and(|(key, _)| {
+                key.bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+            })
+        });
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
             if word == "-" || !word.starts_with('-') {
                 line.command.push(word);
                 continue;
             }
-            let (name, attached_value) = split_option(&word);
+            let (mut name, attached_value) = split_option(&word);
+            // After the command, version 2 has options such as `--user` with another meaning.
+            if line.command.is_empty() || has_assignment {
+                name = expand_abbreviation(name);
+            }
             let mut value = || {
                 attached_value
                     .map(str::to_owned)
@@ -113,6 +123,8 @@ impl CommandLine {
                     line.is_quiet = true;
                     line.set_option("--formatter", "tsv".to_owned());
                 }
+                // The server's certificate is verified in any case, and a failure says how to trust it.
+                "-k" | "--ssl-insecure" | "--ssl-disable-hostname-verification" => {}
                 "--path-prefix" => line.path_prefix = value(),
                 "-d" | "--depth" | "--table-style" => drop(value()),
                 "--stdin" | "--stdout" => line.fields.push(("file".to_owned(), "-".to_owned())),
@@ -249,6 +261,16 @@ impl CommandLine {
     }
 }
 
+/// Version 1 accepts any unambiguous beginning of a long option, such as `--user`.
+fn expand_abbreviation(name: &str) -> &str {
+    let all = OPTIONS.iter().flat_map(|(names, _)| names.iter());
+    let mut matching = all.filter(|full| name.len() > "--".len() && full.starts_with(name));
+    match (matching.next(), matching.next()) {
+        (Some(full), None) => full,
+        _ => name,
+    }
+}
+
 /// Splits `--name=VALUE` and `-nVALUE`.
 fn split_option(word: &str) -> (&str, Option<&str>) {
     if word.starts_with("--") {
@@ -326,6 +348,10 @@ mod tests {
             (
                 "declare user --password=a name=y password=b",
                 "--password=a --username=guest --formatter=pretty_table declare user name=y password=b",
+            ),
+            (
+                "--user=ada --pass a list queues",
+                "--username=ada --password=a --formatter=pretty_table list queues",
             ),
             (
                 "--non-interactive get messages --queue q",

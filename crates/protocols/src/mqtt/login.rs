@@ -401,7 +401,11 @@ async fn admit_anonymous(
 ) -> Result<Identity, LoginRefusal> {
     check_anonymous(service, from)?;
     let password = &node.settings.mqtt_anonymous_password;
-    if !password.is_empty() && !is_loopback(from) {
+    let has_user = || {
+        node.users
+            .with_directory(|users| users.account(service.anonymous_user.as_bytes()).is_some())
+    };
+    if !password.is_empty() && (!is_loopback(from) || has_user()) {
         let attempt = Attempt {
             user: service.anonymous_user.as_bytes(),
             password: Secret::new(password.as_str()),

@@ -313,6 +313,10 @@ async fn verify_login(
                      login in the client, or set stomp_anonymous = \"always\"",
                 ));
             }
+            (_, user) if !settings.stomp_default_pass.is_empty() => Credentials {
+                user: user.as_bytes().to_vec(),
+                password: Secret::new(settings.stomp_default_pass.as_str()),
+            },
             // The default password is checked, so changing it also disables this login.
             (_, GUEST) => Credentials {
                 user: GUEST.into(),

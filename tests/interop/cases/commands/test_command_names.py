@@ -295,14 +295,27 @@ def test_two_mosquittos_without_persistence_share_a_working_directory(sh):
     with sh.server(command, MOSQUITTO_READY) as first, sh.server(command, MOSQUITTO_READY) as second:
         assert first.listeners["data"] != second.listeners["data"]
 
+    # Another broker does not get the first one's messages, unless it is the same file under a new name.
+    (sh.folder / "other.conf").write_text("allow_anonymous true\n")
+    with sh.server("mosquitto -c other.conf -p 0", MOSQUITTO_READY) as other:
+        assert other.listeners["data"] != first.listeners["data"]
+    (sh.folder / "mosquitto.conf").unlink()
+    with sh.server("mosquitto -c other.conf -p 0", MOSQUITTO_READY) as renamed:
+        assert renamed.listeners["data"] == first.listeners["data"]
 
-def test_the_commands_read_rabbitmq_env_conf_as_the_server_does(sh):
+
+@pytest.mark.parametrize("script", [
+    "ENABLED_PLUGINS_FILE={0}/other_plugins\nMNESIA_BASE='{0}/m' # data\n",
+    "B={0}; ENABLED_PLUGINS_FILE=$B/other_plugins\nMNESIA_BASE=${{M:-$B/m}}\nif false; then\nMNESIA_BASE=/sys\nfi\n",
+], ids=["plain", "shell"])
+def test_the_commands_read_rabbitmq_env_conf_as_the_server_does(sh, script):
     for name in "MENZIL_DATA_DIR", "RABBITMQ_ENABLED_PLUGINS_FILE":
         sh.env.pop(name, None)
     plugins = sh.folder / "other_plugins"
     plugins.write_text("[].")
-    (sh.folder / "rabbitmq-env.conf").write_text(f"ENABLED_PLUGINS_FILE={plugins}\nMNESIA_BASE='{sh.folder}/m' # data\n")
-    with sh.server("rabbitmq-server", "Server startup complete"):
+    (sh.folder / "rabbitmq-env.conf").write_text(script.format(sh.folder))
+    with sh.server("rabbitmq-server", "Server startup complete") as process:
+        assert process.listeners["data"] == f"{sh.folder}/m/menzil"
         sh("rabbitmqctl add_vhost found")
         assert '"online"' in sh("rabbitmq-plugins enable --formatter json rabbitmq_shovel")
     sh("rabbitmq-plugins enable --offline rabbitmq_trust_store")

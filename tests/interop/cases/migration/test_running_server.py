@@ -436,6 +436,13 @@ def test_remote_anonymous_clients_are_refused_once_the_default_password_has_chan
     assert server.knock(sock=from_afar(server.address())).reason == NOT_AUTHORIZED
 
 
+def test_local_anonymous_clients_are_refused_once_the_default_password_has_changed(node):
+    server = node("heartbeat = 30\nmqtt.exchange = amq.topic\n")
+    assert server.knock().reason == 0
+    server.api().put("users/guest", {"password": "changed", "tags": "administrator"})
+    assert server.knock().reason == NOT_AUTHORIZED
+
+
 def test_a_reload_admits_no_remote_anonymous_client_whose_password_it_cannot_check(node):
     file = "loopback_users = none\nmqtt.proxy_protocol = true\nmqtt.allow_anonymous = "
     server = node(f"{file}false\n")

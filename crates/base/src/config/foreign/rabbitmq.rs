@@ -7,6 +7,7 @@
 mod access;
 mod backends;
 mod defaults;
+mod env_file;
 mod erlang;
 mod features;
 mod ignored;
@@ -123,6 +124,7 @@ const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
     ("web_stomp.use_http_auth", "stomp_ws_http_auth", Conversion::Boolean),
 ];
 
+const CONFIG_DIRECTORY: &str = "/etc/rabbitmq";
 const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
 /// The directory in which RabbitMQ's packages store their data.
 const PACKAGE_DIRECTORY: &str = "/var/lib/rabbitmq";
@@ -138,7 +140,7 @@ pub(in crate::config) fn config_file(
     if path != Path::new(DEFAULT_FILE) {
         return Ok(Some(path));
     }
-    let mut variables = variables::with_env_file(&path, environment)?;
+    let mut variables = env_file::with_env_file(&path, environment)?;
     variables.retain(|(name, value)| name == "RABBITMQ_CONFIG_FILE" && value != DEFAULT_FILE);
     Ok(named_config_file(Environment(&variables)).or(Some(path)))
 }
@@ -156,7 +158,7 @@ fn companion_path(
         return path.into();
     }
     let beside = config.with_file_name(name);
-    let usual = Path::new(DEFAULT_FILE).with_file_name(name);
+    let usual = Path::new(CONFIG_DIRECTORY).join(name);
     if environment.get("RABBITMQ_CONFIG_FILE").is_some() && !beside.exists() && usual.exists() {
         usual
     } else {
@@ -175,10 +177,26 @@ fn plugins_path(config: &Path, environment: Environment<'_>) -> PathBuf {
 
 /// Returns the `enabled_plugins` file that a server with this environment reads.
 pub fn enabled_plugins_path(environment: &[(String, String)]) -> Result<PathBuf, ConfigError> {
+    with_server_variables(environment, plugins_path)
+}
+
+/// Returns the data directory that RabbitMQ's variables select for a server with this environment.
+pub fn rabbitmq_data_dir(environment: &[(String, String)]) -> Option<PathBuf> {
+    with_server_variables(environment, |config, variables| {
+        variables::data_dir(variables).or_else(|| package_data_dir(config, variables))
+    })
+    .ok()?
+}
+
+/// Calls `read` with the path of `rabbitmq.conf`, and the variables including those of its script.
+fn with_server_variables<T>(
+    environment: &[(String, String)],
+    read: impl FnOnce(&Path, Environment<'_>) -> T,
+) -> Result<T, ConfigError> {
     let environment = Environment(environment);
     let config = config_file(environment)?.unwrap_or_else(|| DEFAULT_FILE.into());
-    let variables = variables::with_env_file(&config, environment)?;
-    Ok(plugins_path(&config, Environment(&variables)))
+    let variables = env_file::with_env_file(&config, environment)?;
+    Ok(read(&config, Environment(&variables)))
 }
 
 fn named_config_file(environment: Environment<'_>) -> Option<PathBuf> {
@@ -213,7 +231,7 @@ pub(in crate::config) fn translate(
     text: &Text<'_>,
     environment: Environment<'_>,
 ) -> Result<Translation, ConfigError> {
-    let variables = variables::with_env_file(path, environment)?;
+    let variables = env_file::with_env_file(path, environment)?;
     let environment = Environment(&variables);
     let mut out = Translation::default();
     let no_keys = Text::decode(b"");
@@ -232,15 +250,7 @@ pub(in crate::config) fn translate(
     // The file may keep MQTT off, or on loopback, although the management port is public.
     out.set_derived("http_mqtt_always", false);
 
-    // The data of the machine's own broker must not depend on the directory in which it is started.
-    // The image has a default of its own, which is on a volume.
-    if path == Path::new(DEFAULT_FILE)
-        && path.exists()
-        && environment.get("MENZIL_DEFAULTS").is_none()
-        && rustix::fs::access(PACKAGE_DIRECTORY, rustix::fs::Access::WRITE_OK).is_ok()
-    {
-        out.default_data_dir = Some(Path::new(PACKAGE_DIRECTORY).join("menzil"));
-    }
+    out.default_data_dir = package_data_dir(path, environment);
 
     let plugins_file = plugins_path(path, environment);
     let mut enabled = plugins::read(&plugins_file)?;
@@ -255,13 +265,40 @@ pub(in crate::config) fn translate(
         enabled.extend(names.map(str::to_owned));
         apply_trust_store_plugin(enabled, &mut entries, &mut out);
     }
+    let anonymous_password = access::anonymous_password(&entries).to_owned();
     let mut out = translate_entries(entries, out)?;
+    // Local anonymous clients need that password too, unless the operator has made other rules for them.
+    let has_own_rules = ["MENZIL_MQTT_ANONYMOUS", "MENZIL_MQTT_ANONYMOUS_USER"]
+        .into_iter()
+        .any(|name| environment.get(name).is_some());
+    if !has_own_rules && !out.table.contains_key("mqtt_anonymous") {
+        out.set_derived("mqtt_anonymous_password", anonymous_password);
+    }
     if let Some(enabled) = enabled {
         report_plugins(&plugins_file, &enabled, &mut out)?;
         listeners::apply_plugins(&enabled, &mut out);
         apply_login_plugins(&plugins_file, &enabled, &mut out);
     }
     Ok(out)
+}
+
+/// The data of the machine's own broker must not depend on the directory in which it is started.
+fn package_data_dir(config: &Path, environment: Environment<'_>) -> Option<PathBuf> {
+    // As in RabbitMQ, each node name has its own directory.
+    let node = environment
+        .get("RABBITMQ_NODENAME")
+        .and_then(|name| name.split('@').next());
+    let name = match node {
+        Some(node) if node != "rabbit" && !node.contains('/') => format!("menzil-{node}"),
+        Some(_) | None => "menzil".to_owned(),
+    };
+    let directory = Path::new(PACKAGE_DIRECTORY).join(name);
+    // The image has a default of its own, which is on a volume.
+    let stands_in = environment.get("RABBITMQ_CONFIG_FILE").is_some()
+        && environment.get("MENZIL_DEFAULTS").is_none();
+    let is_own_broker = config.starts_with(CONFIG_DIRECTORY) || directory.exists();
+    let is_writable = rustix::fs::access(PACKAGE_DIRECTORY, rustix::fs::Access::WRITE_OK).is_ok();
+    (stands_in && is_own_broker && is_writable).then_some(directory)
 }
 
 /// Translates all entries, and reports those that have no setting.

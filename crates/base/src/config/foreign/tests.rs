@@ -42,6 +42,9 @@ fn assert_settings(files: &[(&str, &str)], variables: &str, expected: &str) {
     let (mut reloaded, notices) = load(&[("printed", &settings.to_toml())], "").unwrap();
     reloaded.default_pass.clone_from(&settings.default_pass);
     reloaded
+        .stomp_default_pass
+        .clone_from(&settings.stomp_default_pass);
+    reloaded
         .mqtt_anonymous_password
         .clone_from(&settings.mqtt_anonymous_password);
     assert_eq!((reloaded, notices), (settings, Vec::new()));
@@ -345,6 +348,46 @@ fn a_value_in_rabbitmq_env_conf_may_span_lines() {
         ("rabbitmq-env.conf", "NODE_PORT=\"1\n"),
     ];
     assert!(load(&unclosed, "").is_err());
+}
+
+#[test]
+fn ldap_queries_stop_the_start_only_if_they_restrict_access() {
+    let with = |backends: &str, queries: &str| {
+        let conf = format!("{backends}\nauth_ldap.servers.1 = localhost");
+        let terms = format!("[{{rabbitmq_auth_backend_ldap, [{queries}]}}].");
+        load(&[("rabbitmq.conf", &conf), ("advanced.config", &terms)], "")
+    };
+    let group = r#"{in_group, "cn=a"}"#;
+    let harmless = format!(
+        "{{vhost_access_query, {{constant, true}}}}, {{tag_queries, [{{administrator, {group}}}, {{management, {{constant, true}}}}, {{monitoring, {{constant, false}}}}]}}"
+    );
+    let (settings, _) = with("auth_backends.1 = ldap", &harmless).unwrap();
+    let tags = settings
+        .ldap
+        .scopes
+        .iter()
+        .filter(|scope| scope.starts_with("tag:"));
+    assert_eq!(tags.collect::<Vec<_>>(), ["tag:management"]);
+
+    let restriction = format!("{{vhost_access_query, {group}}}");
+    assert!(with("auth_backends.1 = ldap", &restriction).is_err());
+    assert!(
+        with(
+            "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal",
+            &restriction
+        )
+        .is_ok()
+    );
+}
+
+#[test]
+fn the_password_of_the_default_stomp_user_applies() {
+    let files = [(
+        "rabbitmq.conf",
+        "stomp.default_user = app\nstomp.default_pass = pw",
+    )];
+    let (settings, _) = load(&files, "").unwrap();
+    assert_eq!(settings.stomp_default_pass, "pw");
 }
 
 #[test]

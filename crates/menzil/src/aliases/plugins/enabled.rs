@@ -9,12 +9,11 @@ use std::path::{Path, PathBuf};
 
 use menzil_ctl::Exit;
 use menzil_server::config::plugins::{self, Support};
-use menzil_server::config::{self, Address, Settings, Sources};
+use menzil_server::config::{self, Address, Settings};
 
 use super::{failure, supported_plugins, warn};
 use crate::Failure;
-use crate::aliases::Launcher;
-use crate::cli::ServerArguments;
+use crate::aliases::server_sources;
 
 const PATH_VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 
@@ -181,12 +180,6 @@ impl EnabledPlugins {
         let directory = self.path.parent();
         directory.is_some_and(|directory| directory.as_os_str().is_empty() || directory.is_dir())
     }
-}
-
-/// Returns the sources of the settings of `rabbitmq-server`.
-fn server_sources() -> Result<Sources, Failure> {
-    let sources = crate::server::setting_sources(&ServerArguments::default())?;
-    Ok(Launcher::rabbitmq_server().with_defaults(sources))
 }
 
 /// Returns the plugins whose listeners the server would open with the plugins file at `path`.

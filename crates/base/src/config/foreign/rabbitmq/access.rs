@@ -291,6 +291,14 @@ fn translate_anonymous_user(
     allow_anonymous_mqtt(user, &entry, entries, out)
 }
 
+/// Returns the password with which RabbitMQ logs in anonymous MQTT clients.
+pub(super) fn anonymous_password(entries: &Entries) -> &str {
+    entries
+        .get("mqtt.default_pass")
+        .or_else(|| entries.get("anonymous_login_pass"))
+        .map_or(GUEST, |entry| &entry.value)
+}
+
 /// Translates `entry`, which is `mqtt.allow_anonymous = true`.
 ///
 /// Remote clients are allowed only if the file is known to create `user` with the password that
@@ -302,10 +310,7 @@ fn allow_anonymous_mqtt(
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     let setting_text = |key| out.table.get(key).and_then(|value| value.as_str());
-    let password = entries
-        .get("mqtt.default_pass")
-        .or_else(|| entries.get("anonymous_login_pass"))
-        .map_or(GUEST, |entry| &entry.value);
+    let password = anonymous_password(entries);
     let is_created = setting_text("default_user").unwrap_or(GUEST) == user
         && setting_text("default_pass").unwrap_or(GUEST) == password;
     let loopback = out

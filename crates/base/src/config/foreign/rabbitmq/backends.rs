@@ -92,6 +92,11 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             }
             continue;
         }
+        if backend == "ldap" && !order.iter().any(|names| names.ends_with(backend)) {
+            for (_, entry) in entries.take_with_prefix("auth_ldap.queries") {
+                out.report_ignored(&entry, "another backend provides the permissions");
+            }
+        }
         match backend {
             // RabbitMQ's default is GET, and Menzil's is POST. An explicit key overrides this
             // below.
@@ -258,8 +263,17 @@ fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     // RabbitMQ's defaults: the login name is the DN, and without queries all resources are allowed.
     out.set_in_table("ldap", "user_dn_pattern", "${username}");
     out.set_in_table("ldap", "dn_lookup_bind", "as_user");
-    let everything = vec!["configure:*/*", "write:*/*", "read:*/*"];
-    out.set_in_table("ldap", "scopes", everything);
+    let everything = ["configure:*/*", "write:*/*", "read:*/*"];
+    let mut scopes: Vec<_> = everything.map(str::to_owned).into();
+    // These entries come from Erlang terms. A tag only grants access, so omitting one is safe.
+    for (tag, entry) in entries.take_with_prefix("auth_ldap.tag_queries") {
+        match entry.value.as_str() {
+            "true" => scopes.push(format!("tag:{tag}")),
+            "false" => {}
+            _ => out.report_ignored(&entry, "only a constant applies, so no user gets this tag; map groups with [ldap] in Menzil's settings"),
+        }
+    }
+    out.set_in_table("ldap", "scopes", scopes);
 
     let attribute = entries.take("auth_ldap.dn_lookup_attribute");
     if let Some(attribute) = attribute.filter(|entry| entry.value != "none") {

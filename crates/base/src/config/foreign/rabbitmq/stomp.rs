@@ -27,15 +27,16 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     translate_default_user(entries, out)
 }
 
-/// Translates the user that STOMP clients act as if they send no login. Menzil does not check
-/// `stomp.default_pass`, so by default only local clients get this user.
+/// Translates the user that STOMP clients act as if they send no login. As in earlier releases,
+/// only local clients get this user by default.
 fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");
     match (user.filter(|user| user.value != "guest"), password) {
-        (Some(user), Some(_)) => {
-            let what = "applies only to loopback, and stomp.default_pass is not checked; for all \
-                        clients, set MENZIL_STOMP_ANONYMOUS=always";
+        (Some(user), Some(password)) => {
+            out.set("stomp_default_pass", password.value.as_str(), &password)?;
+            let what =
+                "applies only to loopback; for all clients, set MENZIL_STOMP_ANONYMOUS=always";
             out.add_notice(&user, what.to_owned());
             out.set("stomp_default_user", user.value.as_str(), &user)
         }

@@ -1,4 +1,4 @@
-//! The `RABBITMQ_*` variables of the server and its official image, and `rabbitmq-env.conf`.
+//! The `RABBITMQ_*` variables of the server and its official image.
 //!
 //! Other variables with that prefix belong to applications or to Kubernetes, and are not reported.
 //!
@@ -7,13 +7,13 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::entry::{Comments, Entries, Entry, content_lines, read as read_file};
+use super::super::entry::{Entries, Entry};
 use super::super::translation::format_address;
-use super::{Environment, Translation, companion_path, erlang};
+use super::{Environment, Translation, erlang};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
-const PREFIX: &str = "RABBITMQ_";
+pub(super) const PREFIX: &str = "RABBITMQ_";
 
 /// The variables that have no effect, without their prefix, and the reason that the notice gives.
 #[rustfmt::skip]
@@ -29,83 +29,6 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["FEATURE_FLAGS"], "all feature flags are enabled"),
     (&["USERNAME", "PASSWORD"], "set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS to create a user"),
 ];
-
-/// The assignments in `rabbitmq-env.conf`, followed by the environment, which overrides them.
-pub(super) fn with_env_file(
-    config: &Path,
-    environment: Environment<'_>,
-) -> Result<Vec<(String, String)>, ConfigError> {
-    let path = companion_path(
-        config,
-        "RABBITMQ_CONF_ENV_FILE",
-        "rabbitmq-env.conf",
-        environment,
-    );
-    let mut variables = Vec::new();
-    let bytes = if path.exists() {
-        read_file(&path)?
-    } else {
-        Vec::new()
-    };
-    let text = Text::decode(&bytes);
-    let mut lines = content_lines(&path, &text, Comments::AlsoAfterValue)?.into_iter();
-    while let Some((place, line)) = lines.next() {
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let Some((name, value)) = line.split_once('=') else {
-            continue;
-        };
-        // A line such as `if [ "$A" = b ]` assigns nothing.
-        if !name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-        {
-            continue;
-        }
-        let name = name.strip_prefix(PREFIX).unwrap_or(name);
-        let Some(value) = shell_value(value, lines.by_ref().map(|(_, line)| line)) else {
-            let what = format!("{name}: close the quotation mark");
-            return Err(ConfigError { place, what });
-        };
-        let is_path = name.starts_with("MNESIA_") || name.ends_with("_FILE");
-        let is_path_or_address = is_path || name.starts_with("NODE_");
-        let needs_shell = value.contains(['$', '`']);
-        if is_path_or_address && needs_shell {
-            let what = format!("{name}: Menzil does not run this file in a shell: write the value");
-            return Err(ConfigError { place, what });
-        }
-        variables.push((format!("{PREFIX}{name}"), value));
-    }
-    variables.extend_from_slice(environment.0);
-    Ok(variables)
-}
-
-/// Removes the quotation marks, escapes and comment from a value, which may continue on the
-/// `following` lines. Returns `None` if a quotation does not end.
-fn shell_value<'a>(first: &'a str, mut following: impl Iterator<Item = &'a str>) -> Option<String> {
-    let mut value = String::new();
-    let mut quote = None;
-    let mut characters = first.trim_start().chars();
-    loop {
-        match (characters.next(), quote) {
-            (None, None) => break,
-            (Some('#'), None) if value.ends_with([' ', '\t']) => break,
-            (None, Some(_)) => {
-                value.push(' ');
-                characters = following.next()?.chars();
-            }
-            (Some(mark @ ('"' | '\'')), None) => quote = Some(mark),
-            (Some(mark), Some(open)) if mark == open => quote = None,
-            (Some('\\'), None | Some('"')) => match characters.next() {
-                None => characters = following.next().unwrap_or_default().chars(),
-                Some(escaped @ ('"' | '\\')) => value.push(escaped),
-                Some(escaped) if quote.is_none() => value.push(escaped),
-                Some(other) => value.extend(['\\', other]),
-            },
-            (Some(character), _) => value.push(character),
-        }
-    }
-    Some(value.trim_end().to_owned())
-}
 
 /// Adds the entries that the variables stand for.
 pub(super) fn read(
@@ -151,6 +74,13 @@ pub(super) fn read(
         }
     }
     Ok(())
+}
+
+pub(super) fn data_dir(environment: Environment<'_>) -> Option<PathBuf> {
+    let base = environment
+        .get("RABBITMQ_MNESIA_BASE")
+        .or_else(|| environment.get("RABBITMQ_MNESIA_DIR"))?;
+    Some(Path::new(base).join("menzil"))
 }
 
 /// The variable `RABBITMQ_{name}` as an entry, if it is set.
@@ -204,9 +134,9 @@ fn add_fallback_settings(
             .insert("amqp".into(), format_address(host, port).into());
     }
 
-    if let Some(entry) = get("MNESIA_BASE").or_else(|| get("MNESIA_DIR")) {
-        let directory = Path::new(&entry.value).join("menzil").display().to_string();
-        out.fallback.insert("data_dir".into(), directory.into());
+    if let Some(directory) = data_dir(environment) {
+        out.fallback
+            .insert("data_dir".into(), directory.display().to_string().into());
     }
 
     // A name that needs shell expansion is skipped.

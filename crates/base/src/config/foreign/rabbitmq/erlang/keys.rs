@@ -109,6 +109,22 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         }
         "default_permissions" => named(key, &["configure", "write", "read"], term.as_list()?),
         "auth_backends" => each_item(key, term, backend),
+        "vhost_access_query" | "resource_access_query" | "topic_access_query" => {
+            Some(match constant(term) {
+                Some("true") => Vec::new(),
+                Some(_) | None => single(&format!("auth_ldap.queries.{last_part}"), "set"),
+            })
+        }
+        "tag_queries" => {
+            let tag = |item: &Term| {
+                let (name, query) = item.as_property()?;
+                Some((
+                    format!("{key}.{name}"),
+                    constant(query).unwrap_or("query").to_owned(),
+                ))
+            };
+            term.as_list()?.iter().map(tag).collect()
+        }
         "cached_backend" => backend(key, term),
         "dn_lookup_bind" if term.as_scalar().is_none() => {
             named(key, &["user_dn", "password"], term.as_tuple()?)
@@ -132,6 +148,14 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         // The second item of `{Nodes, disc}` is the type of the node.
         "nodes" => convert_plain(key, term.as_tuple().map_or(Some(term), <[Term]>::first)?),
         _ => convert_plain(key, term),
+    }
+}
+
+/// Returns the result of an LDAP query of the form `{constant, RESULT}`.
+fn constant(query: &Term) -> Option<&str> {
+    match query.as_property()? {
+        ("constant", result) => result.as_scalar(),
+        _ => None,
     }
 }
 
