@@ -101,6 +101,14 @@ fn link_finding(link: &Link) -> Option<Finding> {
              within its limits. Once the bridge's buffer is full, outgoing ones wait here too."
                 .to_owned(),
         ),
+        (State::Failed, Some((reason, _)), _) if key.kind.family() == Family::Bridge => (
+            Kind::LinkFailing,
+            format!("{subject} moves no messages: {}.", reason.trim_end_matches('.')),
+            "Correct what the error names: a setting or the other broker. Outgoing messages wait in \
+             the bridge's session. If that is nearly full and the other broker accepts connections, \
+             their publishers wait too, until the bridge is paused."
+                .to_owned(),
+        ),
         (State::Failed, Some((reason, _)), _) | (State::Running, _, Some(reason)) => (
             Kind::LinkFailing,
             format!(

@@ -286,3 +286,26 @@ fn a_slow_bridge_stops_its_publishers_only_while_its_session_is_nearly_full() {
         &Table::empty()
     ));
 }
+
+#[test]
+fn the_session_of_a_slow_bridge_keeps_what_cannot_wait() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting());
+    clients.subscribe(2, "up", 1);
+    clients.leave(2, false);
+    let world = &mut clients.world;
+    let counts = |world: &World| {
+        let session = world.shard.view_session(b"c2").unwrap();
+        (session.ready, session.dropped)
+    };
+    world.shard.begin_bridge_backpressure(b"c2", "cloud");
+    for _ in 0..150 {
+        world.publish("amq.topic", "up", "x");
+    }
+    assert_eq!(counts(world), (150, 0));
+    world.shard.end_bridge_backpressure(b"c2");
+    world.publish("amq.topic", "up", "x");
+    assert_eq!(counts(world), (100, 51));
+}

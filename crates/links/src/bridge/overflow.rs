@@ -48,6 +48,14 @@ impl Overflow {
         }
     }
 
+    pub(super) fn can_skip(&self) -> bool {
+        self.can_skip
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocked_since.is_some()
+    }
+
     pub(super) fn is_block_long(&self) -> bool {
         self.blocked_since
             .is_some_and(|since| since.elapsed() >= BLOCK_TIME_MIN)

@@ -86,6 +86,7 @@ pub(super) struct Relay<'a, 'b> {
     has_logged_drop: bool,
     /// Limits the incoming messages that are published into a blocked backlog.
     blocked_throttle: Throttle,
+    passes_slow_bridges: bool,
 }
 
 /// How a relay has ended.
@@ -134,6 +135,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             overflow: Overflow::new(limits.keeps_session),
             has_logged_drop: false,
             blocked_throttle: Throttle::for_blocked_bytes(),
+            passes_slow_bridges: false,
         }
     }
 

@@ -29,6 +29,8 @@ pub struct PublishBlock {
     pub full_reason: BlockReason,
     /// Whether only the quota of the virtual host stops the publish.
     pub is_quota: bool,
+    /// Whether only a bridge whose other broker is behind stops the publish, and no space is short.
+    pub is_slow_bridge: bool,
     pub(crate) exemption: Exemption,
     /// Whether the message says that a running task has sent it.
     pub(crate) is_subtask: bool,
@@ -54,6 +56,7 @@ impl PublishBlock {
             reason,
             full_reason,
             is_quota: false,
+            is_slow_bridge: false,
             is_subtask: false,
             has_several_targets: false,
             stops_copies: false,

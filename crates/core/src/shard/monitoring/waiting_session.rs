@@ -3,10 +3,12 @@
 //! The acknowledgements of a session's outgoing messages can be behind its waiting incoming ones, and
 //! the other broker of a bridge can block or throttle it. Publishers then wait before the session is full.
 //! The remaining room is for consumers, which may be needed to end the block.
+//!
+//! The session of a *slow bridge* has no limits of its own meanwhile, so what cannot wait is kept too.
 
 use menzil_model::{ConnectionId, QueueId};
 
-use super::backlog::{BacklogId, Measurement, is_nearly_full};
+use super::backlog::{BacklogId, Measurement};
 use super::blocks::{BlockReason, block_reason};
 use super::excess::Exemption;
 use super::passage::PublishBlock;
@@ -47,21 +49,24 @@ impl Shard {
                 "{bridge} is full, because the other broker is blocked or too slow"
             ))
         };
-        if let Some(id) = self.session_id(client_id)
-            && !self.monitoring.blocks.slow_bridges.contains_key(&id)
-        {
-            let count = self
-                .queues
-                .by_id
-                .inspect(id, |session| session.index.ready_count());
-            let bridge = SlowBridge {
-                initial_count: count.unwrap_or_default(),
+        let Some(id) = self.session_id(client_id) else {
+            return;
+        };
+        let initial_count = self
+            .queues
+            .by_id
+            .inspect(id, |session| session.index.ready_count());
+        self.monitoring
+            .blocks
+            .slow_bridges
+            .entry(id)
+            .or_insert_with(|| SlowBridge {
+                initial_count: initial_count.unwrap_or_default(),
                 reason: reason("the session of an MQTT bridge"),
                 full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
-            };
-            self.monitoring.blocks.slow_bridges.insert(id, bridge);
-            self.monitoring.update_flags();
-        }
+            });
+        self.monitoring.update_flags();
+        self.set_limits_of_session(id, false);
     }
 
     /// Lets the session of a bridge drop messages at its limits again.
@@ -70,6 +75,7 @@ impl Shard {
         if let Some(id) = self.session_id(client_id) {
             self.monitoring.blocks.end_bridge_backpressure(id);
             self.monitoring.update_flags();
+            self.set_limits_of_session(id, true);
         }
     }
 
@@ -78,7 +84,7 @@ impl Shard {
     pub fn is_session_half_full(&self, client_id: &[u8]) -> bool {
         self.session_id(client_id)
             .and_then(|id| self.queues.by_id.get_or_copy(&id))
-            .is_some_and(|session| would_overflow(&session, 1))
+            .is_some_and(|session| self.is_fuller_than(&session, 50))
     }
 
     /// Whether a publish that has waited for a bridge could continue now.
@@ -125,9 +131,9 @@ impl Shard {
             None => self.block_of_quota()?,
         };
         let session = self.queues.by_id.get_or_copy(&id)?;
-        let exemption = if is_nearly_full(&session) {
+        let exemption = if self.is_fuller_than(&session, 96) {
             Exemption::Nobody
-        } else if would_overflow(&session, 3) {
+        } else if self.is_fuller_than(&session, 75) {
             Exemption::Draining
         } else {
             return None;
@@ -142,26 +148,29 @@ impl Shard {
     fn block_of_slow_bridge(&self, id: QueueId, bytes: u64) -> Option<PublishBlock> {
         let bridge = self.monitoring.blocks.slow_bridges.get(&id)?;
         let session = self.queues.by_id.get_or_copy(&id)?;
-        let exemption = if session.would_exceed_length_limit(1, bytes) {
+        let limits = &self.settings.sessions;
+        let is_full = session.index.ready_count() >= limits.messages_max
+            || session.ready_size_for_limit() + bytes > limits.bytes_max;
+        let exemption = if is_full {
             Exemption::Nobody
-        } else if would_overflow(&session, 3) && session.index.ready_count() >= bridge.initial_count
+        } else if self.is_fuller_than(&session, 75)
+            && session.index.ready_count() >= bridge.initial_count
         {
             Exemption::Acknowledging
         } else {
             return None;
         };
-        Some(PublishBlock::new(
-            bridge.reason.clone(),
-            bridge.full_reason.clone(),
-            exemption,
-        ))
+        Some(PublishBlock {
+            is_slow_bridge: self.monitoring.blocks.blocked_count == 0
+                && self.monitoring.quota_block().is_none(),
+            ..PublishBlock::new(bridge.reason.clone(), bridge.full_reason.clone(), exemption)
+        })
     }
-}
 
-/// Whether a session would exceed its limits if it grew by its size divided by `divisor`.
-fn would_overflow(session: &Queue, divisor: u64) -> bool {
-    session.would_exceed_length_limit(
-        session.index.ready_count() / divisor,
-        session.ready_size_for_limit() / divisor,
-    )
+    /// Whether a session holds more than this share of what a limit of sessions allows.
+    fn is_fuller_than(&self, session: &Queue, percent: u64) -> bool {
+        let limits = &self.settings.sessions;
+        session.index.ready_count() * 100 > limits.messages_max.saturating_mul(percent)
+            || session.ready_size_for_limit() * 100 > limits.bytes_max.saturating_mul(percent)
+    }
 }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use menzil_model::QueueId;
+
 use crate::policy::effective_queue_settings;
+use crate::queue::Queue;
 use crate::shard::Shard;
 
 /// The settings of [`SessionSettings`](super::SessionSettings) that can change after the start.
@@ -19,6 +22,22 @@ pub struct SessionQueueLimits {
 }
 
 impl Shard {
+    /// Removes the limits of one session, or gives them back. Their return drops nothing by itself.
+    pub(crate) fn set_limits_of_session(&mut self, id: QueueId, is_limited: bool) {
+        if self.queues.by_id.inspect(id, Queue::has_length_limit) != Some(!is_limited) {
+            return;
+        }
+        let mut settings = self.settings.sessions.queue_settings();
+        if !is_limited {
+            settings.length_max = None;
+            settings.bytes_max = None;
+        }
+        if let Some(session) = self.queues.by_id.get_mut(&id) {
+            session.settings = Arc::new(settings);
+        }
+        self.topology.invalidate_routes();
+    }
+
     /// Applies the limits to all sessions and shared subscriptions.
     #[doc(hidden)]
     pub fn set_session_limits(&mut self, limits: SessionQueueLimits) {

@@ -45,9 +45,23 @@ impl PublishDelay {
 }
 
 impl Relay<'_, '_> {
-    /// Whether a long block of the incoming messages hides the answers to outgoing ones.
+    /// Whether a block of the incoming messages hides the answers to outgoing ones, and they cannot wait.
+    /// If those have a backlog, the block may come from another bridge that waits for this one.
     pub(super) fn must_read(&self) -> bool {
-        self.outgoing.awaits_answers() && self.overflow.is_block_long()
+        let is_urgent = self.overflow.is_blocked() && self.local.backpressure.has_backlog();
+        self.outgoing.awaits_answers() && (is_urgent || self.overflow.is_block_long())
+    }
+
+    /// Returns whether incoming messages pass the full session of another bridge. That begins when this
+    /// bridge cannot reach its acknowledgements otherwise, because the other may be waiting for it.
+    fn update_passing(&mut self) -> bool {
+        let can_read = self.waiting_in.has_capacity()
+            || self.waiting_in.has_reserve()
+            || self.overflow.can_skip();
+        let is_stuck = !can_read && self.outgoing.is_stalled();
+        self.passes_slow_bridges =
+            (self.passes_slow_bridges || is_stuck) && self.local.backpressure.has_backlog();
+        self.passes_slow_bridges
     }
 
     pub(super) fn admit(&self, packet: &Packet<'_>) -> Admission {
@@ -203,7 +217,9 @@ impl Relay<'_, '_> {
             expiry: publish.properties.number(PropertyId::MessageExpiryInterval),
             payload: Body::Whole(payload),
         };
-        if let Some(block) = self.session.find_block(&message) {
+        if let Some(block) = self.session.find_block(&message)
+            && !(block.is_slow_bridge && self.update_passing())
+        {
             // With a full buffer, the acknowledgements of outgoing messages cannot be read. They may
             // be needed to end the block, so the bridge is then only throttled.
             let must_read = !self.waiting_in.has_capacity()
