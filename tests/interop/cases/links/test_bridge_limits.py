@@ -5,6 +5,7 @@ import json
 import socket
 import time
 
+import pika
 import pytest
 
 import rawmqtt
@@ -325,6 +326,28 @@ def test_publishers_wait_for_a_bridge_whose_socket_is_full_of_qos_0(node, listen
     until(has_backlog, pause=0.005)
     assert "more than half full" in status(edge, lambda one: one["blocked"])["blocked"]
     peer.abort()
+
+
+def test_a_transaction_beyond_the_limit_of_a_waiting_bridge_survives_a_crash(node, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    edge = node("mqtt_session_messages_max = 100\n" + bridge)
+    peer = Peer(listener).answer({RECEIVE_MAX: 1})
+    status(edge, lambda one: one["state"] == "running")
+    edge.mqtt().publish_all([("out", payload) for payload in numbers(0, 60)])
+    until(lambda: "its publishers will wait" in edge.logged())
+    with pika.BlockingConnection(pika.ConnectionParameters(edge.host, edge.port)) as connection:
+        channel = connection.channel()
+        channel.tx_select()
+        for payload in numbers(60, 200):
+            channel.basic_publish("amq.topic", "out", payload, pika.BasicProperties(delivery_mode=2))
+        channel.tx_commit()
+
+    edge.kill9()
+    peer.abort()
+    edge.start()
+    assert Peer(listener).answer(present=True).payloads(200) == numbers(0, 200)
 
 
 def test_the_backlog_that_ends_with_a_clean_session_is_reported(node, listen):
