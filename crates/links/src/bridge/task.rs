@@ -76,14 +76,15 @@ async fn keep_connected(
     commands: &watch::Receiver<TaskCommand>,
 ) {
     let mut local = LocalSession::new(bridge, link, node, shard);
+    // Publishers may have waited before a restart or a change of leader, and return at once. Opening the
+    // session would also enforce its limits.
+    let is_sending = true;
+    local.backpressure.update(is_sending);
     // Open the local session once, so that it collects messages even while the other broker is
     // down. No message is taken, so a Receive Maximum of 1 is enough.
     let session = local.open(1);
     local.publish_state(&session, STATE_DISCONNECTED);
     drop(session);
-    // Publishers may have waited before a restart or a change of leader, and return at once.
-    let is_sending = true;
-    local.backpressure.update(is_sending);
 
     let mut handshakes: Vec<_> = bridge
         .addresses

@@ -9,7 +9,6 @@ use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 
 use super::exchange::ensure_disk_space;
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::mqtt::SessionOwner;
 use crate::policy::{
     ObjectKind, POLICIES_MAX, Pattern, Policies, PoliciesView, effective_queue_settings,
     queue_settings_with_warnings,
@@ -329,9 +328,7 @@ impl PolicyApplier<'_> {
     pub(crate) fn apply_policies_after_recovery(&mut self, now: u64) {
         self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
-        // crash may have interrupted the enforcement of a limit. The session of a bridge may be over them
-        // on purpose, and the bridge decides that again when it starts.
-        let bridge = SessionOwner::bridge().encode();
+        // crash may have interrupted the enforcement of a limit.
         let mut objects: Vec<_> = self
             .queues
             .by_id
@@ -340,10 +337,7 @@ impl PolicyApplier<'_> {
                 !queue.role.is_delay_or_retention_queue()
                     && queue.settings.overflow == Overflow::DropHead
                     && queue.is_over_length_limit()
-                    && queue
-                        .role
-                        .session()
-                        .is_none_or(|session| session.user != bridge)
+                    && !queue.is_bridge_session()
             })
             .map(|queue| Destination::Queue(queue.definition.id))
             .collect();
