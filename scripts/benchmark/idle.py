@@ -89,7 +89,7 @@ def queues(binaries: list[Path], rounds: int) -> None:
 
 def vhosts(binaries: list[Path], rounds: int) -> None:
     def confirm(node: Any) -> None:
-        command = [binaries[0], "bench", "amqp", f"--uri=amqp://guest:guest@{node.host}:{node.port}/%2f",
+        command = [str(binaries[0]), "bench", "amqp", f"--uri=amqp://guest:guest@{node.host}:{node.port}/%2f",
                    "--persistent", "--confirm=1", "--quiet", f"--messages={CONFIRMS}"]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
