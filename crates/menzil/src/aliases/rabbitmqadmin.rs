@@ -123,8 +123,6 @@ impl CommandLine {
                     line.is_quiet = true;
                     line.set_option("--formatter", "tsv".to_owned());
                 }
-                // The server's certificate is verified in any case, and a failure says how to trust it.
-                "-k" | "--ssl-insecure" | "--ssl-disable-hostname-verification" => {}
                 "--path-prefix" => line.path_prefix = value(),
                 "-d" | "--depth" | "--table-style" => drop(value()),
                 "--stdin" | "--stdout" => line.fields.push(("file".to_owned(), "-".to_owned())),
