@@ -37,6 +37,7 @@ pub(crate) mod summary;
 mod survey;
 mod trace;
 mod traffic;
+mod unlimited;
 mod unroutable;
 pub(crate) mod view;
 mod waiting_session;
@@ -396,7 +397,11 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) {
+        let growth_bytes = self.monitoring.growth_bytes;
         self.count_topic_growth(publish, route);
+        if self.monitoring.growth_bytes > growth_bytes {
+            self.begin_grace_period(session);
+        }
         if self.monitoring.is_tracing {
             let message = message_with_amqp_fields(&self.queues, &self.settings, session, publish);
             let targets = route.queues.iter().copied();

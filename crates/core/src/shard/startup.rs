@@ -159,6 +159,14 @@ impl Shard {
                 continue;
             }
 
+            if self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(Queue::is_bridge_session)
+            {
+                self.begin_grace_period(id);
+            }
             if let Some(slot) = self.queues.by_id.slot_of(&id) {
                 // Unacknowledged messages are ready again, which may exceed the length limit.
                 self.queues.suspend_if_over_limit(id, slot);

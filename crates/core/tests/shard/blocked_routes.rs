@@ -307,5 +307,40 @@ fn the_session_of_a_slow_bridge_keeps_what_cannot_wait() {
     assert_eq!(counts(world), (150, 0));
     world.shard.end_bridge_backpressure(b"c2");
     world.publish("amq.topic", "up", "x");
-    assert_eq!(counts(world), (100, 51));
+    assert_eq!(counts(world), (151, 0));
+
+    for _ in 0..600 {
+        let mut review = menzil_core::BacklogReview::default();
+        let known = menzil_core::Weights::default();
+        world
+            .shard
+            .review_backlogs(&mut review, &known, &mut menzil_core::Weights::default());
+    }
+    world.publish("amq.topic", "up", "x");
+    assert_eq!(counts(world), (100, 52));
+}
+
+#[test]
+fn the_session_of_a_throttled_client_drops_nothing_before_a_block() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe(2, "down", 1);
+    clients.connect(3, lasting());
+    clients.subscribe(3, "up", 1);
+    clients.leave(3, false);
+    clients.world.shard.set_near_watermark(true);
+    for _ in 0..60 {
+        clients.world.publish("amq.topic", "down", "x");
+    }
+    for _ in 0..40 {
+        clients.publish(2, 1, "up", &"x".repeat(64 << 10));
+    }
+    for _ in 0..100 {
+        clients.world.publish("amq.topic", "down", "x");
+    }
+    assert!(!clients.world.shard.has_blocks());
+    let session = clients.world.shard.view_session(b"c2").unwrap();
+    assert_eq!((session.ready, session.dropped), (159, 0));
 }

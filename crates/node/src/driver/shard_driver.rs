@@ -169,7 +169,7 @@ impl ShardDriver {
                 null_log: None,
             }),
             is_deleted: AtomicBool::new(false),
-            blocks: blocks::BlockState::default(),
+            blocks: blocks::BlockState::new(),
             detachments: detached::Detachments::default(),
             admissions: Arc::default(),
             requests: Arc::default(),

@@ -201,6 +201,7 @@ impl Shard {
         blocks.pressure.is_near_limit()
             || blocks.has_waiting_commit
             || !blocks.tracked.is_empty()
+            || !blocks.grace_periods.is_empty()
             || !blocks.slow_bridges.is_empty()
             || blocks.quota.is_some()
     }
@@ -239,6 +240,9 @@ impl Shard {
             let tracked = self.monitoring.blocks.tracked.get(&id);
             review.new_queue_count +=
                 u64::from(tracked.is_some_and(|own| own.is_new && !own.growth.is_drained));
+        }
+        if next.is_none() {
+            self.review_grace_periods();
         }
         let has_bridge_with_room = self.has_slow_bridge_with_room();
         let blocks = &mut self.monitoring.blocks;

@@ -69,13 +69,14 @@ impl Shard {
         self.set_limits_of_session(id, false);
     }
 
-    /// Lets the session of a bridge drop messages at its limits again.
+    /// Lets the session of a bridge drop messages at its limits again, after a grace period.
     #[doc(hidden)]
     pub fn end_bridge_backpressure(&mut self, client_id: &[u8]) {
         if let Some(id) = self.session_id(client_id) {
             self.monitoring.blocks.end_bridge_backpressure(id);
             self.monitoring.update_flags();
             self.set_limits_of_session(id, true);
+            self.begin_grace_period(id);
         }
     }
 
@@ -168,7 +169,7 @@ impl Shard {
     }
 
     /// Whether a session holds more than this share of what a limit of sessions allows.
-    fn is_fuller_than(&self, session: &Queue, percent: u64) -> bool {
+    pub(super) fn is_fuller_than(&self, session: &Queue, percent: u64) -> bool {
         let limits = &self.settings.sessions;
         session.index.ready_count() * 100 > limits.messages_max.saturating_mul(percent)
             || session.ready_size_for_limit() * 100 > limits.bytes_max.saturating_mul(percent)

@@ -33,6 +33,13 @@ pub struct BlockReport {
 }
 
 impl BlockState {
+    /// The first review finds out whether the shard has started with anything to review.
+    pub(super) fn new() -> Self {
+        let state = Self::default();
+        state.request_review();
+        state
+    }
+
     /// Makes the monitor set the shard's pressure, even if no limit is near by then.
     pub(super) fn request_review(&self) {
         self.needs_review.store(true, Ordering::Release);
