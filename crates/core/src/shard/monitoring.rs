@@ -399,7 +399,8 @@ impl Shard {
     ) {
         let growth_bytes = self.monitoring.growth_bytes;
         self.count_topic_growth(publish, route);
-        if self.monitoring.growth_bytes > growth_bytes {
+        // At the quota, the session's publishers wait instead. Without limits it could fill the quota itself.
+        if self.monitoring.growth_bytes > growth_bytes && self.monitoring.quota_block().is_none() {
             self.begin_grace_period(session);
         }
         if self.monitoring.is_tracing {

@@ -29,10 +29,10 @@ impl Shard {
     }
 
     /// Counts one review, and restores the limits that are due. The time does not run for a connected
-    /// client while publishers can be throttled or blocked.
+    /// client while disk space or memory is short.
     pub(super) fn review_grace_periods(&mut self) {
         let blocks = &mut self.monitoring.blocks;
-        let is_short = blocks.pressure.is_near_limit() || blocks.quota_block().is_some();
+        let is_short = blocks.pressure.is_near_limit();
         let mut ended = Vec::new();
         blocks.grace_periods.retain(|&id, reviews_left| {
             if !is_short || !Measurement::of(&self.queues.by_id, id).has_consumer {
