@@ -175,7 +175,7 @@ async fn try_reload(
     let listeners = applied.reload_listeners(&successions, &reloaded, file);
     applied.check_kept_rules(&settings, &successions, &listeners, file)?;
     let rules = TopicRules::load(&settings)?.map(Arc::new);
-    let disabled_logins = login::disabled_logins(&settings)?;
+    let disabled_logins = login::disabled_logins(&settings).map_err(|error| error.to_string())?;
     let tls_names = successors::tls_names(&successions);
     let tls = node.tls.prepare(&settings, &tls_names)?;
     let changes = Changes::between(&node.settings, &settings, &successions, &reloaded);

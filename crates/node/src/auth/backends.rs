@@ -121,7 +121,7 @@ impl Backends {
         Ok(Self {
             steps,
             http_steps,
-            disabled: Mutex::new(disabled_logins(settings)?),
+            disabled: Mutex::new(disabled_logins(settings).map_err(|error| error.to_string())?),
             internal,
             authorization_servers: AuthorizationServer::all_from_settings(settings)?,
         })
@@ -248,15 +248,28 @@ impl Step {
     }
 }
 
-/// Returns `auth_disabled`. A misspelled name is an error, because its logins would continue.
-pub fn disabled_logins(settings: &Settings) -> Result<Vec<String>, String> {
-    let is_known = |name: &&String| LOGIN_PLUGINS.iter().any(|(_, known)| known == name);
-    match settings.auth_disabled.iter().find(|name| !is_known(name)) {
-        Some(name) => Err(format!(
+/// An entry of `auth_disabled` that names no backend or mechanism.
+#[derive(Debug)]
+pub struct UnknownLogin(String);
+
+impl std::fmt::Display for UnknownLogin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let name = &self.0;
+        write!(
+            f,
             "auth_disabled has {name:?}: valid values are oauth2, http, ldap and EXTERNAL"
-        )),
-        None => Ok(settings.auth_disabled.clone()),
+        )
     }
+}
+
+/// Returns `auth_disabled`. A misspelled name is an error, because its logins would continue.
+pub fn disabled_logins(settings: &Settings) -> Result<Vec<String>, UnknownLogin> {
+    for name in &settings.auth_disabled {
+        if !LOGIN_PLUGINS.iter().any(|(_, known)| known == name) {
+            return Err(UnknownLogin(name.clone()));
+        }
+    }
+    Ok(settings.auth_disabled.clone())
 }
 
 fn new_backend(

@@ -13,7 +13,7 @@ use menzil_model::Name;
 
 use crate::auth::access::{Identity, certificate_identity};
 pub use crate::auth::backends::{
-    AuthorizationServer, Grant, MqttLoginContext, TokenError, Tokens, disabled_logins,
+    AuthorizationServer, Grant, MqttLoginContext, TokenError, Tokens, UnknownLogin, disabled_logins,
 };
 use crate::auth::backends::{Credential, LoginRequest};
 use crate::auth::users::address_group;

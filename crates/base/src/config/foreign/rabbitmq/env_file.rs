@@ -94,16 +94,24 @@ fn run(path: &Path, environment: Environment<'_>) -> Result<Variables, ConfigErr
     }
 
     let listing = String::from_utf8_lossy(&output.stdout);
-    let assigned = listing
-        .split('\0')
-        .filter_map(|assignment| assignment.split_once('='))
-        .filter(|(name, value)| environment.get(name).unwrap_or_default() != *value);
-    let (prefixed, defaults): (Vec<_>, Vec<_>) =
-        assigned.partition(|(name, _)| name.starts_with(PREFIX));
-    let variable = |(name, value): (&str, &str)| (with_prefix(name), value.to_owned());
-    let mut variables: Variables = defaults.into_iter().map(variable).collect();
+    let mut variables = Vec::new();
+    let mut overrides = Vec::new();
+    for assignment in listing.split('\0') {
+        let Some((name, value)) = assignment.split_once('=') else {
+            continue;
+        };
+        if environment.get(name).unwrap_or_default() == value {
+            continue;
+        }
+        let variable = (with_prefix(name), value.to_owned());
+        if name.starts_with(PREFIX) {
+            overrides.push(variable);
+        } else {
+            variables.push(variable);
+        }
+    }
     variables.extend_from_slice(environment.0);
-    variables.extend(prefixed.into_iter().map(variable));
+    variables.extend(overrides);
     Ok(variables)
 }
 
