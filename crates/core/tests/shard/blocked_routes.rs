@@ -1,10 +1,13 @@
 //! Which publishes would reach a blocked backlog.
 
-use menzil_core::{Body, Pressure, PublishRef, ShardSettings, Stage, TopicPublish};
+use menzil_core::{
+    BacklogReview, Body, Pressure, PublishRef, SessionQueueLimits, ShardSettings, Stage,
+    TopicPublish, Weights,
+};
 use menzil_model::{ConnectionId, Properties, Table};
 
 use crate::delays::{delay, delayed};
-use crate::sessions::{Clients, clean, lasting};
+use crate::sessions::{Clients, clean, lasting, packet};
 use crate::support::{Seen, World, key};
 
 const FLOOD_COUNT: usize = 20;
@@ -296,10 +299,6 @@ fn the_session_of_a_slow_bridge_keeps_what_cannot_wait() {
     clients.subscribe(2, "up", 1);
     clients.leave(2, false);
     let world = &mut clients.world;
-    let counts = |world: &World| {
-        let session = world.shard.view_session(b"c2").unwrap();
-        (session.ready, session.dropped)
-    };
     world.shard.begin_bridge_backpressure(b"c2", "cloud");
     for _ in 0..150 {
         world.publish("amq.topic", "up", "x");
@@ -309,19 +308,34 @@ fn the_session_of_a_slow_bridge_keeps_what_cannot_wait() {
     world.publish("amq.topic", "up", "x");
     assert_eq!(counts(world), (151, 0));
 
-    for _ in 0..600 {
-        let mut review = menzil_core::BacklogReview::default();
-        let known = menzil_core::Weights::default();
-        world
-            .shard
-            .review_backlogs(&mut review, &known, &mut menzil_core::Weights::default());
-    }
-    world.publish("amq.topic", "up", "x");
-    assert_eq!(counts(world), (100, 52));
+    review(world, 599);
+    assert_eq!(counts(world), (151, 0));
+    review(world, 1);
+    assert_eq!(counts(world), (100, 51));
 }
 
-#[test]
-fn the_session_of_a_throttled_client_drops_nothing_before_a_block() {
+fn review(world: &mut World, count: usize) {
+    for _ in 0..count {
+        let known = Weights::default();
+        let mut review = BacklogReview::default();
+        world
+            .shard
+            .review_backlogs(&mut review, &known, &mut Weights::default());
+    }
+    if world.shard.deadline() == Some(0) {
+        world.pass_time(0);
+    }
+}
+
+/// Returns the messages that wait in the session of client 2, and those that it has dropped.
+fn counts(world: &World) -> (u64, u64) {
+    let session = world.shard.view_session(b"c2").unwrap();
+    (session.ready, session.dropped)
+}
+
+/// Client 2 floods another session while its own is more than half full, and then gets 100 more
+/// messages. Returns the packet identifier of its one delivery.
+fn throttled_client(prepare: impl FnOnce(&mut World)) -> (Clients, u16) {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     let mut clients = Clients::with(settings);
@@ -330,8 +344,10 @@ fn the_session_of_a_throttled_client_drops_nothing_before_a_block() {
     clients.connect(3, lasting());
     clients.subscribe(3, "up", 1);
     clients.leave(3, false);
-    clients.world.shard.set_near_watermark(true);
-    for _ in 0..60 {
+    clients.connect(4, clean());
+    prepare(&mut clients.world);
+    let packet_id = packet(&clients.publish(4, 1, "down", "x"));
+    for _ in 0..59 {
         clients.world.publish("amq.topic", "down", "x");
     }
     for _ in 0..40 {
@@ -340,7 +356,55 @@ fn the_session_of_a_throttled_client_drops_nothing_before_a_block() {
     for _ in 0..100 {
         clients.world.publish("amq.topic", "down", "x");
     }
+    (clients, packet_id)
+}
+
+fn approach_watermark(world: &mut World) {
+    world.shard.set_near_watermark(true);
+}
+
+#[test]
+fn the_session_of_a_throttled_client_drops_nothing_while_it_acknowledges() {
+    let (mut clients, mut packet_id) = throttled_client(approach_watermark);
     assert!(!clients.world.shard.has_blocks());
-    let session = clients.world.shard.view_session(b"c2").unwrap();
-    assert_eq!((session.ready, session.dropped), (159, 0));
+    assert_eq!(counts(&clients.world), (159, 0));
+    for _ in 0..3 {
+        review(&mut clients.world, 500);
+        packet_id = packet(&clients.puback(2, packet_id));
+    }
+    assert_eq!(counts(&clients.world), (156, 0));
+}
+
+#[test]
+fn a_throttled_client_that_acknowledges_nothing_gets_one_grace_period() {
+    let (mut clients, _) = throttled_client(approach_watermark);
+    for _ in 0..6 {
+        clients.publish(2, 1, "up", &"x".repeat(64 << 10));
+        review(&mut clients.world, 100);
+    }
+    assert_eq!(counts(&clients.world), (100, 59));
+    review(&mut clients.world, 1);
+    clients.publish(2, 1, "up", &"x".repeat(64 << 10));
+    clients.world.publish("amq.topic", "down", "x");
+    assert_eq!(counts(&clients.world), (100, 60));
+}
+
+#[test]
+fn a_session_keeps_its_limits_at_the_quota() {
+    let (clients, _) = throttled_client(|world| world.shard.set_quota(Some(64 << 10)));
+    assert!(clients.world.shard.has_blocks());
+    assert_eq!(counts(&clients.world), (100, 59));
+}
+
+#[test]
+fn new_limits_do_not_end_a_grace_period() {
+    let (mut clients, _) = throttled_client(approach_watermark);
+    clients.world.shard.set_session_limits(SessionQueueLimits {
+        messages_max: 120,
+        bytes_max: 1 << 30,
+        queue_qos0: false,
+        expiry_max: u32::MAX,
+    });
+    clients.world.publish("amq.topic", "down", "x");
+    assert_eq!(counts(&clients.world), (160, 0));
 }

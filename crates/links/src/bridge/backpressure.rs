@@ -75,7 +75,7 @@ impl<'a> Backpressure<'a> {
     }
 
     fn extend(&mut self, now: Instant) {
-        // This is repeated, because an operator can delete the session, and a reload restores its limits.
+        // This is repeated, because an operator can delete the session.
         self.shard
             .begin_bridge_backpressure(self.client_id, &self.link.key.name.to_string());
         if self.ends_at.replace(now + LINGER).is_none() {

@@ -21,6 +21,7 @@ use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
 use super::sharing::Recipients;
 use super::stall::StallCredit;
+use super::unlimited::GracePeriod;
 use super::waiting_session::{SlowBridge, WaitingSession};
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
@@ -63,8 +64,8 @@ pub(super) struct Blocks {
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
     /// The sessions of the bridges whose other broker does not keep up.
     pub(super) slow_bridges: BTreeMap<QueueId, SlowBridge>,
-    /// The sessions whose limits are suspended, with the reviews until those return.
-    pub(super) grace_periods: BTreeMap<QueueId, u32>,
+    /// The sessions whose limits are suspended for a time.
+    pub(super) grace_periods: BTreeMap<QueueId, GracePeriod>,
     /// The small wills that were accepted for a block that nothing else passes, less one for each review.
     pub(super) small_will_count: u64,
     /// Whether a commit has waited for disk space since the last review, which lets it try again.

@@ -1,50 +1,102 @@
 //! Suspends the limits of an MQTT session whose backlog is not its client's fault (ADR 0022).
 //!
 //! The acknowledgements of a throttled client are behind its publishes, and the task of a bridge starts
-//! after its virtual host. Such a session drops nothing for a *grace period*. It can be blocked like any
-//! other backlog meanwhile.
+//! after its virtual host. Such a session drops nothing for a *grace period*, and neither does that of a
+//! slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
+//! so the end of a grace period does.
 
 use menzil_model::QueueId;
 
-use super::backlog::Measurement;
+use super::backlog::BacklogId;
 use crate::shard::Shard;
 
 /// The length of a grace period, which is about a minute.
 const GRACE_REVIEWS: u32 = 600;
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GracePeriod {
+    /// A period that has ended is remembered until its client acknowledges something. The client's
+    /// next publish would otherwise begin another.
+    reviews_left: u32,
+    acknowledged_count: u64,
+}
+
 impl Shard {
-    /// Begins or renews the grace period of a session that is more than half full.
+    /// Begins a grace period for a session that is more than half full and has none.
     pub(crate) fn begin_grace_period(&mut self, id: QueueId) {
-        let is_half_full = self
-            .queues
-            .by_id
-            .inspect(id, |session| self.is_fuller_than(session, 50));
-        if is_half_full == Some(true) {
-            self.monitoring
-                .blocks
-                .grace_periods
-                .insert(id, GRACE_REVIEWS);
-            self.set_limits_of_session(id, false);
+        if let Some(session) = self.queues.by_id.get_or_copy(&id)
+            && self.is_fuller_than(&session, 50)
+        {
+            let period = GracePeriod {
+                reviews_left: GRACE_REVIEWS,
+                acknowledged_count: session.counters.acknowledged,
+            };
+            let periods = &mut self.monitoring.blocks.grace_periods;
+            periods.entry(id).or_insert(period);
+        }
+        self.update_limits_of_session(id);
+    }
+
+    /// Counts one review, and trims the sessions whose grace period ends.
+    pub(super) fn review_grace_periods(&mut self) {
+        for (id, period) in std::mem::take(&mut self.monitoring.blocks.grace_periods) {
+            let next = self.next_grace_period(id, period);
+            if let Some(next) = next {
+                self.monitoring.blocks.grace_periods.insert(id, next);
+            }
+            if period.reviews_left > 0 && next.is_none_or(|next| next.reviews_left == 0) {
+                self.update_limits_of_session(id);
+                self.trim_later(id);
+            }
         }
     }
 
-    /// Counts one review, and restores the limits that are due. The time does not run for a connected
-    /// client while disk space or memory is short.
-    pub(super) fn review_grace_periods(&mut self) {
-        let blocks = &mut self.monitoring.blocks;
-        let is_short = blocks.pressure.is_near_limit();
-        let mut ended = Vec::new();
-        blocks.grace_periods.retain(|&id, reviews_left| {
-            if !is_short || !Measurement::of(&self.queues.by_id, id).has_consumer {
-                *reviews_left -= 1;
-            }
-            if *reviews_left == 0 && !blocks.slow_bridges.contains_key(&id) {
-                ended.push(id);
-            }
-            *reviews_left > 0
-        });
-        for id in ended {
-            self.set_limits_of_session(id, true);
+    fn next_grace_period(&self, id: QueueId, period: GracePeriod) -> Option<GracePeriod> {
+        let blocks = &self.monitoring.blocks;
+        let session = self.queues.by_id.get_or_copy(&id)?;
+        let may_be_throttled =
+            blocks.pressure.is_near_limit() && session.has_consumer_or_mqtt_client();
+        let acknowledged_count = session.counters.acknowledged;
+        let has_acknowledged = acknowledged_count != period.acknowledged_count;
+        // The acknowledgements of a client that waits for another backlog are not read.
+        let waits_for_other_backlog = blocks
+            .waiting_sessions
+            .get(&id)
+            .and_then(|waiting| waiting.cause)
+            .is_some_and(|cause| {
+                cause != BacklogId::Queue(id) && self.block_of_backlog(cause).is_some()
+            });
+        let reviews_left = match period.reviews_left {
+            0 if has_acknowledged || !may_be_throttled => return None,
+            0 => 0,
+            _ if may_be_throttled && (has_acknowledged || waits_for_other_backlog) => GRACE_REVIEWS,
+            reviews_left => reviews_left - 1,
+        };
+        Some(GracePeriod {
+            reviews_left,
+            acknowledged_count,
+        })
+    }
+
+    /// Suspends or restores the limits of a session. Their return drops nothing by itself.
+    pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
+        let blocks = &self.monitoring.blocks;
+        let period = blocks.grace_periods.get(&id);
+        let is_unlimited = blocks.slow_bridges.contains_key(&id)
+            || period.is_some_and(|period| period.reviews_left > 0);
+        self.set_limits_of_session(id, !is_unlimited);
+    }
+
+    /// Suspends the limits again after all sessions have got new ones.
+    pub(crate) fn keep_session_limits_suspended(&mut self) {
+        let blocks = &self.monitoring.blocks;
+        let bridges = blocks.slow_bridges.keys();
+        let ids: Vec<_> = bridges
+            .chain(blocks.grace_periods.keys())
+            .copied()
+            .collect();
+        for id in ids {
+            self.update_limits_of_session(id);
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::shard::Shard;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WaitingSession {
     /// The backlog that causes the wait, or `None` for the quota.
-    cause: Option<BacklogId>,
+    pub(super) cause: Option<BacklogId>,
     /// Whether a bridge of this broker uses the session, and so is certain to return.
     is_bridge: bool,
 }
@@ -66,7 +66,7 @@ impl Shard {
                 full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
             });
         self.monitoring.update_flags();
-        self.set_limits_of_session(id, false);
+        self.update_limits_of_session(id);
     }
 
     /// Lets the session of a bridge drop messages at its limits again, after a grace period.
@@ -75,7 +75,7 @@ impl Shard {
         if let Some(id) = self.session_id(client_id) {
             self.monitoring.blocks.end_bridge_backpressure(id);
             self.monitoring.update_flags();
-            self.set_limits_of_session(id, true);
+            self.monitoring.blocks.grace_periods.remove(&id);
             self.begin_grace_period(id);
         }
     }

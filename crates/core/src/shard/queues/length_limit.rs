@@ -138,6 +138,14 @@ impl Shard {
         is_done
     }
 
+    /// Makes the next call of [`Shard::expire`] begin to drop what exceeds the queue's limit.
+    pub(crate) fn trim_later(&mut self, id: QueueId) {
+        if self.queues.by_id.inspect(id, Queue::has_excess_to_drop) == Some(true) {
+            self.queues.over_limit.suspend_deliveries(id);
+            self.dead_letter_state.defer_queue_work(id);
+        }
+    }
+
     /// Drops up to `drops_max` entries that exceed the queue's limit.
     pub(crate) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, drops_max: usize) {
         if let Some((ranges, durable)) = self.queues.find_overflow_entries(
@@ -170,12 +178,10 @@ impl Queue {
     /// Whether this is a `drop-head` queue that is over its limit even if nothing is added.
     #[inline]
     fn has_excess_to_drop(&self) -> bool {
-        self.drops_head_on_overflow()
-            && self.would_exceed_length_limit(0, 0)
-            && !self.is_bridge_session()
+        self.drops_head_on_overflow() && self.would_exceed_length_limit(0, 0)
     }
 
-    /// Such a session can exceed its limits on purpose, so only a new message enforces them.
+    /// Such a session can exceed its limits on purpose, so it starts with a grace period.
     pub(crate) fn is_bridge_session(&self) -> bool {
         self.role
             .session()

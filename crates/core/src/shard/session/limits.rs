@@ -22,7 +22,7 @@ pub struct SessionQueueLimits {
 }
 
 impl Shard {
-    /// Removes the limits of one session, or gives them back. Their return drops nothing by itself.
+    /// Removes the limits of one session, or gives them back.
     pub(crate) fn set_limits_of_session(&mut self, id: QueueId, is_limited: bool) {
         if self.queues.by_id.inspect(id, Queue::has_length_limit) != Some(!is_limited) {
             return;
@@ -62,5 +62,6 @@ impl Shard {
                     Arc::new(effective_queue_settings(&queue.definition, &self.policies));
             }
         }
+        self.keep_session_limits_suspended();
     }
 }

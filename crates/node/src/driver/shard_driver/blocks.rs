@@ -200,6 +200,10 @@ impl ShardDriver {
             .needs_review
             .store(shard.needs_backlog_review(), Ordering::Release);
         blocks.report.lock().quota = shard.quota_usage();
+        // The end of a session's grace period leaves work for the timer.
+        if shard.deadline() == Some(0) {
+            self.deadline_changed.notify_one();
+        }
         state.unlock_fair();
         result
     }
