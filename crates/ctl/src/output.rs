@@ -4,6 +4,8 @@
 //! handles control characters, [`escape_unambiguously`] also handles backslashes, and
 //! [`escape_for_terminal`] also handles Unicode direction marks.
 
+mod admin;
+
 use std::io::{self, Write as _};
 
 use clap::{Args, ValueEnum};
@@ -52,6 +54,12 @@ enum Formatter {
     PrettyTable,
     /// rabbitmqadmin's format for shell scripts: the first column of all rows, on one line.
     Bash,
+    /// rabbitmqadmin's table, which has borders.
+    BorderedTable,
+    /// rabbitmqadmin's format with a line of `name="value"` pairs for each row.
+    Kvp,
+    /// rabbitmqadmin's format with a line for each cell.
+    Long,
 }
 
 impl Output {
@@ -115,7 +123,12 @@ impl Output {
         match self.formatter {
             Formatter::Json => writeln!(io::stdout(), "{object}"),
             Formatter::Csv => Ok(print_csv(None, &[cells])?),
-            Formatter::Table | Formatter::PrettyTable | Formatter::Bash => {
+            Formatter::Table
+            | Formatter::PrettyTable
+            | Formatter::Bash
+            | Formatter::BorderedTable
+            | Formatter::Kvp
+            | Formatter::Long => {
                 let row = join(
                     cells
                         .iter()
@@ -181,6 +194,9 @@ impl Output {
                     " ",
                 )]
             }
+            Formatter::BorderedTable => admin::table(columns, rows.iter().map(cells).collect()),
+            Formatter::Kvp => admin::pairs(columns, rows.iter().map(cells).collect()),
+            Formatter::Long => admin::long(columns, rows.iter().map(cells).collect()),
             // All columns are aligned left.
             Formatter::PrettyTable => {
                 align_columns(&texts.collect::<Vec<_>>(), |_| true, PADDED_WIDTH_MAX)

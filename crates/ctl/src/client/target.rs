@@ -56,6 +56,22 @@ pub struct Target {
     /// Client key (PEM), if it is not in --cert-file
     #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
     pub(super) key_file: Option<PathBuf>,
+    /// For rabbitmqadmin's --ssl-insecure.
+    #[arg(
+        long,
+        global = true,
+        hide = true,
+        overrides_with = "tls_accept_any_certificate"
+    )]
+    pub(super) tls_accept_any_certificate: bool,
+    /// For rabbitmqadmin's --ssl-disable-hostname-verification.
+    #[arg(
+        long,
+        global = true,
+        hide = true,
+        overrides_with = "tls_accept_any_name"
+    )]
+    pub(super) tls_accept_any_name: bool,
 }
 
 impl Target {

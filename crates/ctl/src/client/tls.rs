@@ -15,11 +15,16 @@ use crate::error::{Error, Exit};
 use crate::verbs::read_file;
 
 pub(super) fn config(target: &Target) -> Result<ClientConfig, Error> {
-    let authorities = match &target.ca_file {
-        Some(file) => Authorities::from_certificates(certificates(file)?),
-        None => Authorities::system(),
+    let trust = match &target.ca_file {
+        _ if target.tls_accept_any_certificate => Trust::Any,
+        Some(file) => Trust::Authorities(Authorities::from_certificates(certificates(file)?)),
+        None => Trust::Authorities(Authorities::system()),
     };
-    let mut config = ServerVerifier::new(Trust::Authorities(authorities), "--ca-file")
+    let verifier = ServerVerifier {
+        checks_name: !target.tls_accept_any_name,
+        ..ServerVerifier::new(trust, "--ca-file")
+    };
+    let mut config = verifier
         .into_config()
         .map_err(|error| Exit::Unavailable.with_message(error))?;
     if let Some(file) = target.cert_file.as_deref() {

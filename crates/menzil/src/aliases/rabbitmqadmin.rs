@@ -118,6 +118,12 @@ impl CommandLine {
             }
             match name {
                 "-s" | "--ssl" | "--use-tls" => line.uses_tls = true,
+                "-k" | "--ssl-insecure" | "--insecure" => {
+                    line.flags.push("--tls-accept-any-certificate".to_owned())
+                }
+                "--ssl-disable-hostname-verification" => {
+                    line.flags.push("--tls-accept-any-name".to_owned())
+                }
                 "-q" | "--quiet" => line.is_quiet = true,
                 "--non-interactive" => {
                     line.is_quiet = true;
@@ -236,7 +242,7 @@ impl CommandLine {
     fn translate_output(&mut self) {
         let format = self.take_option("--formatter");
         let formatter = match format.as_deref() {
-            None | Some("table") => "pretty_table",
+            None | Some("table") => "bordered_table",
             Some(other) => other,
         };
         self.set_option("--formatter", formatter.to_owned());
@@ -328,28 +334,28 @@ mod tests {
             ),
             (
                 "declare queue name=q -p -secret-",
-                "--password=-secret- --username=guest --formatter=pretty_table declare queue name=q",
+                "--password=-secret- --username=guest --formatter=bordered_table declare queue name=q",
             ),
             (
                 "--vhost=shop queues declare --name q --type quorum --auto-delete false",
-                "--vhost=shop --formatter=pretty_table declare queue name=q auto_delete=false \
+                "--vhost=shop --formatter=bordered_table declare queue name=q auto_delete=false \
                  queue_type=quorum",
             ),
             (
                 "--ssl -H mq -P 15671 --path-prefix /api definitions export --stdout",
-                "--url=https://mq:15671/api --formatter=pretty_table export -",
+                "--url=https://mq:15671/api --formatter=bordered_table export -",
             ),
             (
                 "-u ada --password a users declare --name y --password b",
-                "--username=ada --password=a --formatter=pretty_table declare user name=y password=b tags=",
+                "--username=ada --password=a --formatter=bordered_table declare user name=y password=b tags=",
             ),
             (
                 "declare user --password=a name=y password=b",
-                "--password=a --username=guest --formatter=pretty_table declare user name=y password=b",
+                "--password=a --username=guest --formatter=bordered_table declare user name=y password=b",
             ),
             (
                 "--user=ada --pass a list queues",
-                "--username=ada --password=a --formatter=pretty_table list queues",
+                "--username=ada --password=a --formatter=bordered_table list queues",
             ),
             (
                 "--non-interactive get messages --queue q",

@@ -6,6 +6,7 @@ import pytest
 
 from mqtt_node import node  # noqa: F401
 from support.shell import Shell
+from tls_fixtures import Pki
 
 
 @pytest.fixture
@@ -87,6 +88,24 @@ def test_the_file_and_the_variables_select_the_virtual_host_and_the_login(admin,
 
 
 def test_an_unknown_option_or_file_changes_nothing(admin, server):
-    assert "-k" in admin("-k declare queue name=q", 64)
+    assert "-z" in admin("-z declare queue name=q", 64)
     assert "cannot read other.conf" in admin("-c other.conf declare queue name=q", 2)
     assert server.api().get("queues") == []
+
+
+def test_the_tables_have_the_layout_of_version_1(admin):
+    admin("declare queue name=orders")
+    border = "+--------+----------+\n"
+    assert admin("list queues") == f"{border}|  name  | messages |\n{border}| orders | 0        |\n{border}"
+    assert admin("-f kvp list queues") == 'name="orders" messages="0"\n'
+    separator = f"\n{'-' * 80}\n\n"
+    assert admin("-f long list queues") == f"{separator}    name: orders\nmessages: 0\n{separator}"
+
+
+def test_an_unknown_certificate_is_accepted_only_with_k(admin, node, tmp_path):  # noqa: F811
+    pki = Pki(tmp_path / "tls")
+    port = node(**pki.settings).listening["http-tls"].rpartition(":")[2]
+    line = f"--ssl -P {port} -f bash list vhosts name"
+    admin(line, 69)
+    admin(f"--ssl-disable-hostname-verification {line}", 69)
+    assert admin(f"-k {line}") == "/\n"

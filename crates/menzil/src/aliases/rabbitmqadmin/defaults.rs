@@ -15,7 +15,7 @@ const DEFAULT_SECTION: &str = "default";
 
 /// Each option, with its keys in the files of both versions and its variable without the prefix.
 #[rustfmt::skip]
-const OPTIONS: [(&str, &[&str], Option<&str>); 16] = [
+const OPTIONS: [(&str, &[&str], Option<&str>); 18] = [
     ("--host", &["hostname"], Some("TARGET_HOST")),
     ("--port", &["port"], Some("TARGET_PORT")),
     ("--base-uri", &["base_uri"], Some("BASE_URI")),
@@ -30,12 +30,20 @@ const OPTIONS: [(&str, &[&str], Option<&str>); 16] = [
     ("--ssl-cert-file", &["ssl_cert_file", "client_certificate_file_path"], None),
     ("--ssl-key-file", &["ssl_key_file", "client_private_key_file_path"], None),
     ("--ssl", &["ssl", "tls"], Some("USE_TLS")),
+    ("--ssl-insecure", &["ssl_insecure"], None),
+    ("--ssl-disable-hostname-verification", &["ssl_disable_hostname_verification"], None),
     ("--quiet", &["quiet"], Some("QUIET_MODE")),
     ("--non-interactive", &["non_interactive"], Some("NON_INTERACTIVE_MODE")),
 ];
 
 /// The options that take no value.
-const SWITCHES: [&str; 3] = ["--ssl", "--quiet", "--non-interactive"];
+const SWITCHES: [&str; 5] = [
+    "--ssl",
+    "--ssl-insecure",
+    "--ssl-disable-hostname-verification",
+    "--quiet",
+    "--non-interactive",
+];
 
 type Entries = Vec<(String, String)>;
 
