@@ -13,7 +13,7 @@ use std::path::Path;
 use toml::Table;
 
 pub(super) use entry::read;
-pub use mosquitto::mosquitto_has_persistence;
+pub use mosquitto::mosquitto_persistence_file;
 pub use rabbitmq::{enabled_plugins_path, rabbitmq_data_dir};
 pub use translation::Notice;
 pub(super) use translation::Translation;

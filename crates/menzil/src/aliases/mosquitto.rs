@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use menzil_base::text_file::Text;
 
+use self::data_dir::Choice;
 use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
 use crate::{Failure, server};
@@ -54,8 +55,17 @@ pub(super) fn run() -> Result<(), Failure> {
     };
     let server_arguments = arguments.to_server_arguments();
     if let Some(file) = &arguments.config_file {
-        let Some(reason) = data_dir::claim_or_explain(file, &server_arguments) else {
-            return server::run(&server_arguments, &launcher);
+        let reason = match data_dir::choose(file, &server_arguments) {
+            Choice::Usual => return server::run(&server_arguments, &launcher),
+            Choice::Other(directory) => {
+                let directory = directory.display().to_string();
+                warn(&format!(
+                    "another configuration file has the usual data directory, so the data is in {directory}"
+                ));
+                launcher.default_variables = vec![("MENZIL_DATA_DIR", directory)];
+                return server::run(&server_arguments, &launcher);
+            }
+            Choice::Temporary { reason } => reason,
         };
         let data = data_dir::temporary()?;
         warn(&format!(

@@ -304,6 +304,24 @@ def test_two_mosquittos_without_persistence_share_a_working_directory(sh):
         assert renamed.listeners["data"] == first.listeners["data"]
 
 
+def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+
+    def server(name, persistence_file):
+        (sh.folder / name).write_text(
+            f"persistence true\npersistence_location {sh.folder}/db/\npersistence_file {persistence_file}\n")
+        return sh.server(f"mosquitto -c {name} -p 0", MOSQUITTO_READY)
+
+    with server("a.conf", "a.db") as first, server("b.conf", "b.db") as second:
+        assert first.listeners["data"] == f"{sh.folder}/db/menzil"
+        assert second.listeners["data"] == f"{sh.folder}/db/menzil-b.db"
+    with server("copy.conf", "a.db") as copy:
+        assert copy.listeners["data"] == first.listeners["data"]
+    (sh.folder / "copy.conf").unlink()
+    with server("b.conf", "b.db") as again:
+        assert again.listeners["data"] == second.listeners["data"]
+
+
 @pytest.mark.parametrize("script", [
     "ENABLED_PLUGINS_FILE={0}/other_plugins\nMNESIA_BASE='{0}/m' # data\n",
     "B={0}; ENABLED_PLUGINS_FILE=$B/other_plugins\nMNESIA_BASE=${{M:-$B/m}}\nif false; then\nMNESIA_BASE=/sys\nfi\n",

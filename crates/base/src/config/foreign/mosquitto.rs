@@ -140,13 +140,17 @@ fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
     Err(entry.invalid_value_error("a number followed by s, h, d, w, m or y"))
 }
 
-/// Whether mosquitto would store data with this file and those that it includes.
-pub fn mosquitto_has_persistence(path: &Path) -> Result<bool, ConfigError> {
+/// Returns the name of the file in which mosquitto would store its data, or `None` without persistence.
+#[doc(hidden)]
+pub fn mosquitto_persistence_file(path: &Path) -> Result<Option<String>, ConfigError> {
     let bytes = super::entry::read(path)?;
     let mut file = syntax::read_all(path, &Text::decode(&bytes), &mut Translation::default())?;
     let is_on = file.global.take_boolean("persistence")?;
     let has_old_key = file.global.take_boolean("retained_persistence")?;
-    Ok([is_on, has_old_key].contains(&Some(true)))
+    let entry = file.global.get("persistence_file");
+    let name = entry.and_then(|entry| entry.value.rsplit('/').next());
+    let has_persistence = [is_on, has_old_key].contains(&Some(true));
+    Ok(has_persistence.then(|| name.unwrap_or("mosquitto.db").to_owned()))
 }
 
 fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {

@@ -1,4 +1,4 @@
-//! Chooses between the usual data directory and a temporary one.
+//! Chooses the data directory of the command `mosquitto`.
 //!
 //! Without `persistence true`, mosquitto stores nothing, so it starts anywhere and beside any other
 //! instance. Menzil stores its data even then, if it can. A file in the data directory names the
@@ -23,35 +23,63 @@ const PRIVATE_MODE: u32 = 0o700;
 /// How long another server in the same data directory may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Claims the usual data directory for `file`, or says why a temporary one must be used. Any other
-/// problem is left to the server to report.
-pub(super) fn claim_or_explain(file: &Path, arguments: &ServerArguments) -> Option<String> {
-    let is_chosen = std::env::var_os("MENZIL_DATA_DIR").is_some_and(|value| !value.is_empty());
-    if is_chosen || arguments.print_config || !file.is_file() {
-        return None;
-    }
-    let has_persistence = config::mosquitto_has_persistence(file).ok()?;
-    let directory = config::load(&server::setting_sources(arguments).ok()?)
-        .ok()?
-        .data_dir;
-    let other_owner = claim(
-        &directory,
-        &std::path::absolute(file).ok()?,
-        has_persistence,
-    );
-    if has_persistence {
-        return None;
-    }
+/// Where a configuration file keeps its data.
+pub(super) enum Choice {
+    Usual,
+    /// The usual directory has the data of another broker.
+    Other(PathBuf),
+    Temporary {
+        reason: String,
+    },
+}
 
+/// Claims a data directory for `file`. Any other problem is left to the server to report.
+pub(super) fn choose(file: &Path, arguments: &ServerArguments) -> Choice {
+    let is_chosen = std::env::var_os("MENZIL_DATA_DIR").is_some_and(|value| !value.is_empty());
+    if !is_chosen
+        && !arguments.print_config
+        && file.is_file()
+        && let Ok(file) = std::path::absolute(file)
+        && let Ok(persistence_file) = config::mosquitto_persistence_file(&file)
+        && let Ok(sources) = server::setting_sources(arguments)
+        && let Ok(settings) = config::load(&sources)
+    {
+        return match persistence_file {
+            Some(name) => choose_with_persistence(&settings.data_dir, &file, &name),
+            None => reason_for_temporary(&settings.data_dir, &file)
+                .map_or(Choice::Usual, |reason| Choice::Temporary { reason }),
+        };
+    }
+    Choice::Usual
+}
+
+/// As in mosquitto, two files share their data only if they have the same `persistence_file`.
+fn choose_with_persistence(directory: &Path, file: &Path, name: &str) -> Choice {
+    let mut own = directory.as_os_str().to_owned();
+    own.push(format!("-{name}"));
+    let own = PathBuf::from(own);
+    // An owner that cannot be read may be this file's predecessor.
+    let shares_data = |owner: &Path| match config::mosquitto_persistence_file(owner) {
+        Ok(other) => other.as_deref() == Some(name),
+        Err(_) => true,
+    };
+    if own.exists() || matches!(claim(directory, file, shares_data), Ok(Some(_))) {
+        Choice::Other(own)
+    } else {
+        Choice::Usual
+    }
+}
+
+fn reason_for_temporary(directory: &Path, file: &Path) -> Option<String> {
     let name = directory.display();
-    match other_owner {
+    match claim(directory, file, |_| false) {
         Ok(Some(other)) => Some(format!(
             "the data directory {name} belongs to {}",
             other.display()
         )),
         // A server that is starting or stopping does not answer. It may be this one's predecessor.
         Ok(None) => {
-            let client = menzil_ctl::client_for_data_dir(&directory, ANSWER_TIMEOUT);
+            let client = menzil_ctl::client_for_data_dir(directory, ANSWER_TIMEOUT);
             let is_in_use = client.get(&["whoami"]).is_ok();
             is_in_use.then(|| format!("another server uses the data directory {name}"))
         }
@@ -66,8 +94,12 @@ pub(super) fn claim_or_explain(file: &Path, arguments: &ServerArguments) -> Opti
 }
 
 /// Returns the other file that keeps its claim, if there is one. A file that no longer exists loses its
-/// claim, and so does any if `takes_over` is set.
-fn claim(directory: &Path, file: &Path, takes_over: bool) -> io::Result<Option<PathBuf>> {
+/// claim, and so does one for which `takes_over` is true.
+fn claim(
+    directory: &Path,
+    file: &Path,
+    takes_over: impl FnOnce(&Path) -> bool,
+) -> io::Result<Option<PathBuf>> {
     DirBuilder::new()
         .recursive(true)
         .mode(PRIVATE_MODE)
@@ -81,14 +113,16 @@ fn claim(directory: &Path, file: &Path, takes_over: bool) -> io::Result<Option<P
         Err(failure) => return Err(failure.error),
     };
     let owner = PathBuf::from(OsString::from_vec(std::fs::read(&path)?));
-    match owner.canonicalize() {
-        Ok(owner) if owner == file.canonicalize()? => Ok(None),
-        Ok(owner) if !takes_over => Ok(Some(owner)),
-        Ok(_) | Err(_) => {
-            own_claim.persist(&path)?;
-            Ok(None)
+    if let Ok(owner) = owner.canonicalize() {
+        if owner == file.canonicalize()? {
+            return Ok(None);
+        }
+        if !takes_over(&owner) {
+            return Ok(Some(owner));
         }
     }
+    own_claim.persist(&path)?;
+    Ok(None)
 }
 
 pub(super) fn temporary() -> Result<TempDir, Failure> {
