@@ -179,6 +179,13 @@ def test_a_directory_decides(node, pki, slapd, tmp_path, way):
         "without auth_ca its certificate is a stranger's"
 
 
+def test_only_a_directory_in_auth_unverified_may_have_any_certificate(node, slapd):
+    settings = f'[ldap]\nservers = ["{slapd[1]}"]\n{PATTERN}{RIGHTS}'
+    assert logs_in(node(settings, auth_backends="ldap", auth_unverified="ldap"), user="bob", password="secret")
+    broker = node(settings, auth_backends="ldap", auth_unverified="auth_http")
+    assert not logs_in(broker, 320, user="bob", password="secret")
+
+
 def test_a_directory_login_continues_on_the_next_leader(slapd, tmp_path):
     settings = f'auth_backends = ["ldap", "internal"]\n[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{RIGHTS}'
     with configured_cluster(tmp_path, settings) as cluster, (scene := Scene(cluster)).cleanup:

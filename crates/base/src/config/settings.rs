@@ -498,6 +498,9 @@ declare_settings! {
     /// The backends that accept no login although they are configured, and `EXTERNAL` for that
     /// mechanism.
     auth_disabled: Vec<String> = Vec::new(), Rule::Names, Reloadable;
+    /// The tables whose servers may have any certificate: `ldap`, `auth_http`, `oauth2` and
+    /// `definitions_tls`.
+    auth_unverified: Vec<String> = Vec::new(), Rule::Names;
     /// PEM file of CAs for the backends that have no `ca` of their own. If empty, the system's CAs
     /// are used.
     auth_ca: PathBuf = PathBuf::new(), Rule::Text;

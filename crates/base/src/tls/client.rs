@@ -24,14 +24,20 @@ pub struct ClientOptions<'a> {
 }
 
 impl ClientOptions<'_> {
-    /// Builds a configuration that trusts `ca`, or else `auth_ca`, or else the system's CAs.
+    /// Builds a configuration that trusts `ca`, or else `auth_ca`, or else the system's CAs. It trusts
+    /// any server if `auth_unverified` names the table.
     pub fn config(self, settings: &Settings) -> Result<ClientConfig, String> {
         let setting = |key: &str| format!("{}.{key}", self.table);
         let file = match self.ca {
             Some(path) => PemFile::read_file_or_directory(&setting("ca"), path)?,
             None => PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?,
         };
+        let is_unverified = settings
+            .auth_unverified
+            .iter()
+            .any(|name| name == self.table);
         let mut config = config_trusting(match &file {
+            _ if is_unverified => TrustedCas::Any,
             Some(file) => TrustedCas::OnlyFile(file),
             None => TrustedCas::System {
                 additional_file: None,
@@ -91,6 +97,7 @@ pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, Stri
 
 #[derive(Clone, Copy)]
 enum TrustedCas<'a> {
+    Any,
     OnlyFile(&'a PemFile),
     System {
         additional_file: Option<&'a PemFile>,
@@ -99,6 +106,10 @@ enum TrustedCas<'a> {
 
 fn config_trusting(cas: TrustedCas<'_>) -> Result<ClientConfig, String> {
     let file = match cas {
+        TrustedCas::Any => {
+            let verifier = ServerVerifier::new(Trust::Any, "");
+            return verifier.into_config().map_err(|error| error.to_string());
+        }
         TrustedCas::OnlyFile(file) => Some(file),
         TrustedCas::System { additional_file } => additional_file,
     };

@@ -11,6 +11,7 @@ mod env_file;
 mod erlang;
 mod features;
 mod ignored;
+mod ldap;
 mod listeners;
 mod logging;
 mod management;

@@ -369,7 +369,27 @@ fn ldap_queries_stop_the_start_only_if_they_restrict_access() {
         .filter(|scope| scope.starts_with("tag:"));
     assert_eq!(tags.collect::<Vec<_>>(), ["tag:management"]);
 
-    let restriction = format!("{{vhost_access_query, {group}}}");
+    assert_eq!(settings.ldap.groups["cn=a"], ["tag:administrator"]);
+
+    let either =
+        format!(r#"{{vhost_access_query, {{'or', [{group}, {{in_group, "cn=b", "member"}}]}}}}"#);
+    let (settings, _) = with("auth_backends.1 = ldap", &either).unwrap();
+    assert!(settings.ldap.scopes.is_empty());
+    assert_eq!(settings.ldap.groups.len(), 2);
+    assert_eq!(
+        settings.ldap.groups["cn=b"],
+        ["configure:*/*", "write:*/*", "read:*/*"]
+    );
+    for query in [
+        r#"{in_group, "cn=a", "uniqueMember"}"#,
+        "{'or', []}",
+        "{constant, false}",
+    ] {
+        let restriction = format!("{{vhost_access_query, {query}}}");
+        assert!(with("auth_backends.1 = ldap", &restriction).is_err());
+    }
+
+    let restriction = r#"{vhost_access_query, {in_group, "cn=${vhost}"}}"#.to_owned();
     assert!(with("auth_backends.1 = ldap", &restriction).is_err());
     assert!(
         with(
@@ -574,4 +594,13 @@ fn mosquitto_includes_a_directory_in_order() {
             .mqtt_acl_file
             .ends_with(PathBuf::from("conf.d/acl"))
     );
+}
+
+#[test]
+fn verify_none_applies_only_to_its_own_backend() {
+    let conf = "auth_backends.1 = ldap\nauth_backends.2 = http\nauth_ldap.servers.1 = localhost\n\
+                auth_ldap.ssl_options.verify = verify_none\nauth_http.ssl_options.verify = verify_peer";
+    let (settings, notices) = load(&[("rabbitmq.conf", conf)], "").unwrap();
+    assert_eq!(settings.auth_unverified, ["ldap"]);
+    assert!(notices.concat().contains("accepts any certificate"));
 }

@@ -6,6 +6,7 @@
 
 use super::super::entry::{Entries, Entry};
 use super::Translation;
+use super::backends::translate_verification;
 use crate::config::ConfigError;
 
 const GUEST: &str = "guest";
@@ -173,14 +174,17 @@ fn translate_definitions_tls(
     if let Some(entry) = entries.take("definitions.tls.password") {
         out.set_in_table("definitions_tls", "key_password", entry.value);
     }
+    translate_verification("definitions.tls.verify", "definitions_tls", entries, out);
     for (name, entry) in entries.take_with_prefix("definitions.tls") {
         if name == "crl_check" && !entry.is_false() {
             return Err(entry.unsupported_restriction_error(
                 "it checks no revocation lists for downloads; remove the key",
             ));
-        } else if entry.value != "verify_peer" {
-            out.report_ignored(&entry, "the server is always verified, over TLS 1.2 or 1.3");
         }
+        out.report_ignored(
+            &entry,
+            "downloads use TLS 1.2 or 1.3, without further options",
+        );
     }
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! Translates RabbitMQ's authentication backends: their order, and the keys of LDAP, HTTP and OAuth
-//! 2.
+//! Translates RabbitMQ's authentication backends: their order, and the keys of HTTP and OAuth 2.
 //!
 //! The functions remove the keys that they understand from `entries`, and write Menzil's settings
 //! to `out`. Each constant table pairs a key of RabbitMQ with a setting of Menzil. A *login* is the
@@ -11,7 +10,6 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
-use super::super::translation::format_address;
 use super::Translation;
 use crate::config::ConfigError;
 
@@ -41,6 +39,12 @@ const PATH_KEYS: &[(&str, &str)] = &[
     ("auth_ldap.ssl_options.cacertfile", "ldap.ca"),
     ("auth_ldap.ssl_options.certfile", "ldap.certificate"),
     ("auth_ldap.ssl_options.keyfile", "ldap.key"),
+];
+
+/// The keys that can be `verify_none`, each with its table of settings.
+const VERIFY_KEYS: &[(&str, &str)] = &[
+    ("auth_http.ssl_options.verify", "auth_http"),
+    ("auth_ldap.ssl_options.verify", "ldap"),
 ];
 
 /// The keys of an OAuth 2 provider whose value is copied unchanged into a setting.
@@ -93,15 +97,17 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             continue;
         }
         if backend == "ldap" && !order.iter().any(|names| names.ends_with(backend)) {
-            for (_, entry) in entries.take_with_prefix("auth_ldap.queries") {
-                out.report_ignored(&entry, "another backend provides the permissions");
+            for prefix in ["auth_ldap.queries", "auth_ldap.vhost_groups"] {
+                for (_, entry) in entries.take_with_prefix(prefix) {
+                    out.report_ignored(&entry, "another backend provides the permissions");
+                }
             }
         }
         match backend {
             // RabbitMQ's default is GET, and Menzil's is POST. An explicit key overrides this
             // below.
             "http" => out.set_in_table("auth_http", "http_method", "get"),
-            "ldap" => translate_ldap(entries, out)?,
+            "ldap" => super::ldap::translate(entries, out)?,
             _ => translate_oauth2(entries, out)?,
         }
     }
@@ -116,7 +122,26 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             out.set(setting, entry.path(), &entry)?;
         }
     }
+    for (key, table) in VERIFY_KEYS {
+        translate_verification(key, table, entries, out);
+    }
     translate_timeouts(entries, out)
+}
+
+/// Obeys `verify_none`, with a notice. Without the key, a server is verified.
+pub(super) fn translate_verification(
+    key: &str,
+    table: &str,
+    entries: &mut Entries,
+    out: &mut Translation,
+) {
+    if let Some(entry) = entries.take(key)
+        && entry.value == "verify_none"
+    {
+        out.push("auth_unverified", table);
+        let what = "accepts any certificate, so others can pose as this server: set verify_peer and cacertfile";
+        out.add_notice(&entry, what.to_owned());
+    }
 }
 
 /// Converts the timeouts from milliseconds to seconds. `u64::MAX` means no limit in both units.
@@ -235,55 +260,12 @@ fn backend_name(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, C
 }
 
 /// Removes the entries `PREFIX.NAME` and returns their values.
-fn take_values(entries: &mut Entries, prefix: &str) -> Vec<String> {
+pub(super) fn take_values(entries: &mut Entries, prefix: &str) -> Vec<String> {
     entries
         .take_with_prefix(prefix)
         .into_iter()
         .map(|(_, entry)| entry.value)
         .collect()
-}
-
-fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let is_tls = entries.take_boolean("auth_ldap.use_ssl")? == Some(true);
-    let scheme = if is_tls { "ldaps" } else { "ldap" };
-    let port = entries
-        .take("auth_ldap.port")
-        .map_or(Ok(389), |entry| entry.parse_port(&entry.value))?;
-    let url = |host: &String| format!("{scheme}://{}", format_address(host, port));
-    let servers = take_values(entries, "auth_ldap.servers");
-    out.set_in_table(
-        "ldap",
-        "servers",
-        servers.iter().map(url).collect::<Vec<_>>(),
-    );
-    if let Some(is_on) = entries.take_boolean("auth_ldap.use_starttls")? {
-        out.set_in_table("ldap", "use_starttls", is_on);
-    }
-
-    // RabbitMQ's defaults: the login name is the DN, and without queries all resources are allowed.
-    out.set_in_table("ldap", "user_dn_pattern", "${username}");
-    out.set_in_table("ldap", "dn_lookup_bind", "as_user");
-    let everything = ["configure:*/*", "write:*/*", "read:*/*"];
-    let mut scopes: Vec<_> = everything.map(str::to_owned).into();
-    // These entries come from Erlang terms. A tag only grants access, so omitting one is safe.
-    for (tag, entry) in entries.take_with_prefix("auth_ldap.tag_queries") {
-        match entry.value.as_str() {
-            "true" => scopes.push(format!("tag:{tag}")),
-            "false" => {}
-            _ => out.report_ignored(&entry, "only a constant applies, so no user gets this tag; map groups with [ldap] in Menzil's settings"),
-        }
-    }
-    out.set_in_table("ldap", "scopes", scopes);
-
-    let attribute = entries.take("auth_ldap.dn_lookup_attribute");
-    if let Some(attribute) = attribute.filter(|entry| entry.value != "none") {
-        let base = entries
-            .take("auth_ldap.dn_lookup_base")
-            .ok_or_else(|| attribute.error("set auth_ldap.dn_lookup_base too"))?;
-        out.set_in_table("ldap", "dn_lookup_attribute", attribute.value);
-        out.set_in_table("ldap", "dn_lookup_base", base.value);
-    }
-    Ok(())
 }
 
 /// Translates the OAuth 2 keys. RabbitMQ describes providers, resource servers and the console's
@@ -295,6 +277,15 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     let mut providers = BTreeMap::new();
     for (name, prefix) in prefixes_by_name(entries, "auth_oauth2.oauth_providers") {
         providers.insert(name, take_provider(entries, &prefix, out));
+    }
+    // The setting applies to all providers, so it cannot stand for the key of one among several.
+    if providers.is_empty() {
+        for key in [
+            "auth_oauth2.https.verify",
+            "auth_oauth2.https.peer_verification",
+        ] {
+            translate_verification(key, "oauth2", entries, out);
+        }
     }
     let named_provider = |entry: Option<Entry>, default: &Table| match entry {
         None => Ok(default.clone()),

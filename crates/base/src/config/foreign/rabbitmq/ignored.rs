@@ -94,7 +94,7 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["depth"], "no listener verifies clients with it"),
     (&["cacertfile"], "the listener is off"),
     (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
-     "the listener is off; a backend's certificate and host name are always verified"),
+     "the listener is off; a backend's certificate and host name are verified unless auth_unverified names it"),
     (&["certfile", "keyfile", "password", "versions", "ciphers", "crl_check", "crl_sources"],
      "no listener uses it; connections to backends use TLS 1.2 or 1.3"),
     (&["client_renegotiation", "secure_renegotiate", "honor_cipher_order", "honor_ecc_order",

@@ -109,22 +109,21 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         }
         "default_permissions" => named(key, &["configure", "write", "read"], term.as_list()?),
         "auth_backends" => each_item(key, term, backend),
+        "vhost_access_query" if groups(term).is_some() => {
+            group_keys("auth_ldap.vhost_groups", term)
+        }
         "vhost_access_query" | "resource_access_query" | "topic_access_query" => {
             Some(match constant(term) {
                 Some("true") => Vec::new(),
                 Some(_) | None => single(&format!("auth_ldap.queries.{last_part}"), "set"),
             })
         }
-        "tag_queries" => {
-            let tag = |item: &Term| {
-                let (name, query) = item.as_property()?;
-                Some((
-                    format!("{key}.{name}"),
-                    constant(query).unwrap_or("query").to_owned(),
-                ))
-            };
-            term.as_list()?.iter().map(tag).collect()
-        }
+        "tag_queries" => each_item(key, term, |_, item| {
+            let (tag, query) = item.as_property()?;
+            let result = constant(query).unwrap_or("query");
+            group_keys(&format!("auth_ldap.tag_groups.{tag}"), query)
+                .or_else(|| Some(single(&format!("{key}.{tag}"), result)))
+        }),
         "cached_backend" => backend(key, term),
         "dn_lookup_bind" if term.as_scalar().is_none() => {
             named(key, &["user_dn", "password"], term.as_tuple()?)
@@ -157,6 +156,34 @@ fn constant(query: &Term) -> Option<&str> {
         ("constant", result) => result.as_scalar(),
         _ => None,
     }
+}
+
+/// Returns the groups of an LDAP query that holds for the members of any of them, and for nobody else.
+fn groups(query: &Term) -> Option<Vec<&str>> {
+    match query.as_tuple()? {
+        [name, operands] if name.as_scalar()? == "or" => {
+            let lists: Option<Vec<_>> = operands.as_list()?.iter().map(groups).collect();
+            lists
+                .map(|lists| lists.concat())
+                .filter(|groups| !groups.is_empty())
+        }
+        [name, group, attribute @ ..] if name.as_scalar()? == "in_group" => {
+            let group = group.as_scalar()?;
+            let is_member = attribute
+                .iter()
+                .all(|name| name.as_scalar() == Some("member"));
+            (is_member && !group.contains("${")).then(|| vec![group])
+        }
+        _ => None,
+    }
+}
+
+fn group_keys(prefix: &str, query: &Term) -> Option<Pairs> {
+    let mut pairs = Pairs::new();
+    for (index, group) in groups(query)?.into_iter().enumerate() {
+        pairs.push((format!("{prefix}.{index}"), group.to_owned()));
+    }
+    Some(pairs)
 }
 
 fn convert_plain(key: &str, term: &Term) -> Option<Pairs> {
