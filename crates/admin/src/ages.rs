@@ -2,9 +2,10 @@
 //!
 //! The *doctor* is the node's periodic check for problems.
 
-use menzil_core::{Arrival, OldestArrivals, QueueView};
-use menzil_model::{QueueId, text_of};
+use menzil_core::{Arrival, OldestArrivals};
+use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::monitoring::queue_totals::OldestEntry;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -44,47 +45,6 @@ impl MessageAges {
     }
 }
 
-/// The oldest ready or unacknowledged message of a queue. Values are ordered by arrival time, so
-/// the minimum over several queues is the oldest message of all.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct OldestEntry {
-    pub(crate) arrival: Arrival,
-    pub(crate) is_ready: bool,
-    queue: QueueId,
-}
-
-impl OldestEntry {
-    pub(crate) fn from_queue(queue: &QueueView) -> Option<Self> {
-        let oldest = queue.oldest_entries().resolve_arrival_times();
-        let both = [(oldest.ready, true), (oldest.unacknowledged, false)];
-        both.into_iter()
-            .filter_map(|(arrival, is_ready)| {
-                Some(Self {
-                    arrival: arrival?,
-                    is_ready,
-                    queue: queue.definition.id,
-                })
-            })
-            .min()
-    }
-
-    /// Describes the message for the API. Returns `None` if its queue has been deleted.
-    pub(crate) fn describe(self, shard: &ShardDriver, now_ms: u64) -> Option<OldestMessage> {
-        let queue = shard.inspect(|shard| shard.view_queue_by_id(self.queue))?;
-        Some(OldestMessage {
-            vhost: text_of(shard.name.as_bytes()),
-            queue: text_of(queue.definition.name.as_bytes()),
-            state: if self.is_ready {
-                "ready"
-            } else {
-                "unacknowledged"
-            },
-            seconds: self.arrival.age_seconds(now_ms),
-            is_lower_bound: self.arrival.is_lower_bound(now_ms),
-        })
-    }
-}
-
 /// The message that has been in its queue the longest. Streams and MQTT sessions do not count.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -96,4 +56,22 @@ pub(crate) struct OldestMessage {
     pub(crate) seconds: u64,
     /// Whether it may be older, because its arrival time is unknown.
     is_lower_bound: bool,
+}
+
+impl OldestMessage {
+    /// Describes the message for the API. Returns `None` if its queue has been deleted.
+    pub(crate) fn new(entry: OldestEntry, shard: &ShardDriver, now_ms: u64) -> Option<Self> {
+        let queue = shard.inspect(|shard| shard.view_queue_by_id(entry.queue))?;
+        Some(Self {
+            vhost: text_of(shard.name.as_bytes()),
+            queue: text_of(queue.definition.name.as_bytes()),
+            state: if entry.is_ready {
+                "ready"
+            } else {
+                "unacknowledged"
+            },
+            seconds: entry.arrival.age_seconds(now_ms),
+            is_lower_bound: entry.arrival.is_lower_bound(now_ms),
+        })
+    }
 }

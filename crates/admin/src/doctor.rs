@@ -42,13 +42,12 @@ pub(crate) mod words;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_core::{ConsumerProgress, QueueView};
+use menzil_core::ConsumerProgress;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_model::{Map, QueueId, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::monitoring::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -58,6 +57,7 @@ pub(crate) use alert_urls::RouteProblems;
 pub(crate) use backup::BackupSample;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{ConsumerActivity, ConsumerState};
+use queues::PageReading;
 #[cfg(test)]
 pub(crate) use report::Diagnosis;
 pub(crate) use report::{DESCRIBED_MAX, Report};
@@ -112,6 +112,8 @@ pub(crate) struct Examination<'a> {
     now: u64,
     /// The queues that use the most memory and disk space, which findings about alarms name.
     largest_queues: alarms::LargestQueues,
+    /// Whether the caller needs the queues that have not changed too.
+    pub(crate) reads_all_queues: bool,
 }
 
 /// The virtual host that is being examined.
@@ -129,6 +131,7 @@ impl Doctor {
             state: self.state.lock(),
             now: uptime_seconds(node),
             largest_queues: alarms::LargestQueues::new(node),
+            reads_all_queues: false,
         }
     }
 
@@ -184,15 +187,21 @@ impl Doctor {
 }
 
 impl Examination<'_> {
-    /// The queues of a virtual host, which are examined as the caller iterates over them.
-    pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
+    /// The pages of a virtual host's queues, which are examined as the caller iterates over them.
+    pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = PageReading> {
         let queues = &mut self.state.hosts.entry(shard.id).or_default().queues;
         let largest_queues = &mut self.largest_queues;
+        let needs_whole = self.reads_all_queues || largest_queues.is_collecting;
+        let node = self.node;
         let now = self.now;
-        queues.begin(shard.now_ms(self.node));
-        views::queues(shard).inspect(move |queue| {
-            queues.observe(queue, now);
-            largest_queues.observe(&shard.name, queue);
+        queues.begin(shard, shard.now_ms(node));
+        (0..).map_while(move |index| {
+            let host = Host { node, shard, now };
+            let page = queues.observe_page(&host, index, needs_whole)?;
+            for queue in &page.queues {
+                largest_queues.observe(&shard.name, queue);
+            }
+            Some(page)
         })
     }
 

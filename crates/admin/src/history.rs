@@ -20,13 +20,13 @@ use menzil_backup::Monitor;
 use menzil_base::config::Protocol;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
-use menzil_model::Map;
+use menzil_model::{Map, Set, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
 use menzil_node::monitoring::views;
 use parking_lot::RwLock;
 
-pub(crate) use reading::{Key, MetricGroup, ObjectMetrics, QueueLengthTotals};
+pub(crate) use reading::{Key, MetricGroup, ObjectMetrics};
 
 use crate::cluster_status::PeerReports;
 use crate::doctor::{BackupSample, Doctor, Examination};
@@ -52,8 +52,36 @@ struct Store {
     latest_round_at: u64,
 }
 
-/// The values of every object that has a value other than zero.
-type Round = Vec<(Key, Box<[u64]>)>;
+/// The values of every object that has a value other than zero, except the queues of `unchanged_pages`.
+#[derive(Default)]
+struct Round {
+    samples: Vec<ObjectSample>,
+    unchanged_pages: Set<(ShardId, usize)>,
+}
+
+struct ObjectSample {
+    key: Key,
+    /// The index of a queue's page in its shard.
+    page: usize,
+    values: Box<[u64]>,
+}
+
+impl Round {
+    fn add(&mut self, metrics: &ObjectMetrics) {
+        self.add_on_page(metrics, 0);
+    }
+
+    fn add_on_page(&mut self, metrics: &ObjectMetrics, page: usize) {
+        let values = metrics.values.iter().map(|(.., value)| *value);
+        if values.clone().any(|value| value > 0) {
+            self.samples.push(ObjectSample {
+                key: metrics.key,
+                page,
+                values: values.collect(),
+            });
+        }
+    }
+}
 
 /// A time in seconds since 1970, and the value at that time.
 type Point = (u64, u64);
@@ -137,20 +165,32 @@ impl History {
     fn record(&self, second: u64, round: Round, bytes_max: u64) {
         let store = &mut *self.0.write();
         let is_first = store.first_round_at == 0;
+        // The history was cleared during this round, which lacks the idle queues.
+        if is_first && !round.unchanged_pages.is_empty() {
+            return;
+        }
         if is_first {
             store.first_round_at = second;
         }
         store.previous_round_at = std::mem::replace(&mut store.latest_round_at, second);
-        for (key, values) in round {
+        for ObjectSample { key, page, values } in round.samples {
             // An object that first appears in a later round had only zero values before.
             let series = store
                 .series
                 .entry(key)
                 .or_insert_with(|| Series::new(!is_first));
+            series.page = page;
             series.record(second, values);
         }
-        // An object that is missing from this round was deleted or has only zero values.
-        store.series.retain(|_, series| series.sampled_at == second);
+        // Any other object that is missing from this round was deleted or has only zero values.
+        store.series.retain(|key, series| {
+            if let Key::Queue(shard, _) = key
+                && round.unchanged_pages.contains(&(*shard, series.page))
+            {
+                series.keep_until(second);
+            }
+            series.sampled_at == second
+        });
         store.series.shrink_to(2 * store.series.len());
         store.fit_into(bytes_max);
     }
@@ -175,6 +215,9 @@ impl Store {
 
     /// Shortens the longest series by a quarter at a time, until the history fits into `bytes_max`.
     fn fit_into(&mut self, bytes_max: u64) {
+        if self.bytes() <= bytes_max {
+            return;
+        }
         let mut samples = self
             .series
             .iter()
@@ -224,6 +267,7 @@ pub(crate) async fn sample_loop(
         let sample = move || {
             let mut examination = doctor.examine(&task_node);
             if bytes_max > 0 {
+                examination.reads_all_queues = history.0.read().first_round_at == 0;
                 history.record(
                     second,
                     collect_round(&task_node, &links, &mut examination),
@@ -254,28 +298,26 @@ pub(crate) async fn sample_loop(
 }
 
 fn collect_round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
-    let mut round = Round::new();
-    let mut add = |metrics: ObjectMetrics| {
-        let values = metrics.values.iter().map(|(.., value)| *value);
-        if values.clone().any(|value| value > 0) {
-            round.push((metrics.key, values.collect()));
-        }
-    };
-    add(ObjectMetrics::from_node(node));
+    let mut round = Round::default();
+    round.add(&ObjectMetrics::from_node(node));
     for link in links.list() {
-        add(ObjectMetrics::from_link(&link));
+        round.add(&ObjectMetrics::from_link(&link));
     }
     let connections = views::connections(node).filter(|view| !is_idle_mqtt_client(&view.handle));
-    connections.for_each(|view| add(ObjectMetrics::from_connection(&view)));
+    connections.for_each(|view| round.add(&ObjectMetrics::from_connection(&view)));
     for shard in node.shards.all() {
-        let queues = examination
-            .queues(&shard)
-            .inspect(|view| add(ObjectMetrics::from_queue(shard.id, view)));
-        let lengths = QueueLengthTotals::from_queues(queues);
-        add(ObjectMetrics::from_vhost(&shard, lengths));
+        for (index, page) in examination.queues(&shard).enumerate() {
+            if !page.is_whole {
+                round.unchanged_pages.insert((shard.id, index));
+            }
+            for view in &page.queues {
+                round.add_on_page(&ObjectMetrics::from_queue(shard.id, view), index);
+            }
+        }
+        round.add(&ObjectMetrics::from_vhost(&shard, &shard.queue_totals()));
         views::exchanges(&shard)
-            .for_each(|view| add(ObjectMetrics::from_exchange(shard.id, &view)));
-        views::channels(&shard).for_each(|view| add(ObjectMetrics::from_channel(&view)));
+            .for_each(|view| round.add(&ObjectMetrics::from_exchange(shard.id, &view)));
+        views::channels(&shard).for_each(|view| round.add(&ObjectMetrics::from_channel(&view)));
     }
     round
 }
@@ -306,16 +348,40 @@ mod tests {
         Key::Connection(ConnectionId(number))
     }
 
+    fn round(keys: impl IntoIterator<Item = Key>, value: u64) -> Round {
+        let sample = |key| ObjectSample {
+            key,
+            page: 0,
+            values: [value].into(),
+        };
+        Round {
+            samples: keys.into_iter().map(sample).collect(),
+            ..Round::default()
+        }
+    }
+
+    #[test]
+    fn a_queue_keeps_its_samples_while_its_page_is_unchanged() {
+        let history = History::default();
+        let queue = Key::Queue(ShardId(1), menzil_model::QueueId(2));
+        history.record(START, round([queue], 7), u64::MAX);
+        let mut skipping = Round::default();
+        skipping.unchanged_pages.insert((ShardId(1), 0));
+        history.record(START + 5, skipping, u64::MAX);
+        assert_eq!(
+            history.samples(&[queue], 0, 5, 5),
+            [(START + 5, 7), (START, 7)]
+        );
+        history.record(START + 10, Round::default(), u64::MAX);
+        assert!(history.0.read().series.is_empty());
+    }
+
     /// Records a history of the node and of some connections, whose figure is twice the time.
     fn after(seconds: u64, connections: u64, bytes_max: u64) -> History {
         let history = History::default();
         for second in (START..=START + seconds).step_by(5) {
             let keys = (0..connections).map(key).chain([Key::Node]);
-            history.record(
-                second,
-                keys.map(|key| (key, [2 * second].into())).collect(),
-                bytes_max,
-            );
+            history.record(second, round(keys, 2 * second), bytes_max);
             assert!(history.0.read().bytes() <= bytes_max);
         }
         history
@@ -343,7 +409,7 @@ mod tests {
     #[test]
     fn what_is_new_was_0_before_and_what_is_gone_is_forgotten() {
         let history = after(0, 1, u64::MAX);
-        history.record(START + 5, vec![(key(7), [10].into())], u64::MAX);
+        history.record(START + 5, round([key(7)], 10), u64::MAX);
         assert_eq!(
             history.samples(&[key(7)], 0, 60, 5),
             [(START + 5, 10), (START, 0)]

@@ -5,6 +5,7 @@ pub mod discards;
 pub mod events;
 pub mod meters;
 pub(crate) mod presence;
+pub mod queue_totals;
 pub mod system_events;
 pub mod system_topics;
 pub mod traces;

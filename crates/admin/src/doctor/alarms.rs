@@ -42,7 +42,7 @@ pub(super) struct AlarmCheck {
 /// The largest queues, each as its size in bytes and its description.
 pub(super) struct LargestQueues {
     /// Whether the queues are collected, which is needed only near or beyond a resource limit.
-    is_collecting: bool,
+    pub(super) is_collecting: bool,
     by_memory: Vec<(u64, String)>,
     by_disk: Vec<(u64, String)>,
     queue_counts: Map<Name, u64>,

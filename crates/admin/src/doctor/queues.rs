@@ -1,7 +1,7 @@
 //! Follows every queue that has had messages, and finds growth, refusals, retry loops and old
 //! messages.
 //!
-//! Each examination first calls [`QueueCheck::observe`] for every queue, and then
+//! Each examination first calls [`QueueCheck::observe_page`] for every page, and then
 //! [`QueueCheck::examine`] to report the *suspects*, which are the queues whose counters show a
 //! problem. An [`EventBurst`] counts events that follow each other without a long pause.
 
@@ -9,12 +9,15 @@ pub(super) mod controls;
 mod dead_letters;
 mod findings;
 mod old_messages;
+mod pages;
 mod thresholds;
 
 use std::cmp::Reverse;
+use std::time::Instant;
 
-use menzil_core::{QueueCounters, QueueView};
+use menzil_core::{QueueCounters, QueueView, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name, QueueId, Set};
+use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::episode::{DecayingSum, EventBurst, update_counter};
 use super::exchanges::ExchangeCheck;
@@ -22,6 +25,8 @@ use super::finding::Kind;
 use super::report::Report;
 use super::trend::{QueueSample, Trend};
 use super::{Host, SAMPLE_SECONDS};
+pub(crate) use pages::PageReading;
+use pages::{Page, Routes};
 
 /// Refusals and drops are reported for this long after the last one.
 const FULL_QUEUE_REPORT_SECONDS: u64 = 120;
@@ -33,7 +38,15 @@ const INSPECTED_MAX: usize = 200;
 /// The queues of one virtual host.
 #[derive(Default)]
 pub(super) struct QueueCheck {
-    trackers: Map<QueueId, QueueTracker>,
+    pages: Vec<Page>,
+    /// The start of the shard to which `pages` belongs. A change of leader replaces the shard.
+    shard_started_at: Option<Instant>,
+    /// The time of the virtual host.
+    now_ms: u64,
+    /// The node's uptime in seconds at the previous examination.
+    previous_at: u64,
+    /// See [`QueueCheck::recent_arrivals`].
+    recent_arrivals: Map<QueueId, u64>,
     /// The queues whose counters show a problem in this examination.
     suspects: Vec<(QueueView, Symptoms)>,
     /// The queues of this examination that have dead-lettered messages.
@@ -87,7 +100,12 @@ struct Symptoms {
 
 impl QueueCheck {
     /// Starts an examination. `now_ms` is the time of the virtual host.
-    pub(super) fn begin(&mut self, now_ms: u64) {
+    pub(super) fn begin(&mut self, shard: &ShardDriver, now_ms: u64) {
+        if self.shard_started_at.replace(shard.started_at) != Some(shard.started_at) {
+            self.pages = Vec::new();
+        }
+        self.now_ms = now_ms;
+        self.recent_arrivals = Map::default();
         self.old_messages = old_messages::OldMessageCheck::new(now_ms);
         self.thresholds.begin(now_ms);
         self.suspects = Vec::new();
@@ -96,9 +114,53 @@ impl QueueCheck {
         self.dead_letter_sources = Vec::new();
     }
 
-    pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
-        self.old_messages.observe(queue);
-        self.thresholds.observe(queue, now);
+    /// Examines the page with this index, and returns `None` if there is none.
+    pub(super) fn observe_page(
+        &mut self,
+        host: &Host<'_>,
+        index: usize,
+        needs_whole: bool,
+    ) -> Option<PageReading> {
+        if self.pages.len() <= index {
+            self.pages.push(Page::default());
+        }
+        let mut page = std::mem::take(self.pages.get_mut(index)?);
+        if needs_whole {
+            page.read_whole_by(0);
+        }
+        let from = index * VIEW_PAGE_SLOTS;
+        let reading = host
+            .shard
+            .inspect(|shard| page.read(shard, from, self.now_ms))?;
+        let mut routes = Routes::default();
+        for queue in &reading.queues {
+            let due_ms = self.old_messages.observe(queue);
+            let has_threshold = self.thresholds.observe(queue, host.now);
+            let is_notable = self.observe(&mut page.trackers, queue, host.now);
+            if routes.is_new(queue) || is_notable || has_threshold || due_ms <= self.now_ms {
+                page.watch(queue.definition.id);
+            } else {
+                page.read_whole_by(due_ms);
+            }
+        }
+        if reading.is_whole {
+            // A queue that has not been observed no longer needs its state.
+            page.trackers
+                .retain(|_, tracker| tracker.sample.uptime_seconds == host.now);
+            page.trackers.shrink_to(2 * page.trackers.len());
+        }
+        *self.pages.get_mut(index)? = page;
+        Some(reading)
+    }
+
+    /// Returns whether the next examination needs the queue even if it has not changed.
+    fn observe(
+        &mut self,
+        trackers: &mut Map<QueueId, QueueTracker>,
+        queue: &QueueView,
+        now: u64,
+    ) -> bool {
+        let is_held = queue.is_paused || queue.waiting_dead_letters > 0;
         if queue.is_paused {
             self.paused.push(queue.clone());
         }
@@ -109,34 +171,39 @@ impl QueueCheck {
         let counters = &queue.counters;
         // A stream is meant to grow.
         if queue.stream.is_some() {
-            return;
+            return true;
         }
         let is_unused = length + counters.entered + counters.delivered + counters.refused == 0;
         if is_unused {
-            return;
+            return is_held;
         }
 
-        let tracker = self.trackers.entry(queue.definition.id).or_insert_with(|| {
+        let tracker = trackers.entry(queue.definition.id).or_insert_with(|| {
             let mut tracker = QueueTracker::default();
             tracker.sample.uptime_seconds = now.saturating_sub(SAMPLE_SECONDS);
             // Messages that were recovered at startup do not count as growth.
             tracker.sample.length = length.saturating_sub(counters.entered);
             tracker
         });
+        // The examinations that skipped the queue would have taken the same sample.
+        tracker.sample.uptime_seconds = tracker.sample.uptime_seconds.max(self.previous_at);
         let symptoms = tracker.observe(length, counters, now);
+        if tracker.entered.sum > 0 {
+            self.recent_arrivals
+                .insert(queue.definition.id, tracker.entered.sum);
+        }
         if symptoms.is_suspect() {
             self.suspects.push((queue.clone(), symptoms));
         }
         if counters.dead_lettered > 0 {
             self.dead_letter_sources.push(queue.clone());
         }
+        is_held || counters.dead_lettered > 0 || tracker.entered.sum > 0 || !symptoms.is_empty()
     }
 
     /// The messages that entered a queue recently; see [`DecayingSum`].
     pub(super) fn recent_arrivals(&self, id: QueueId) -> u64 {
-        self.trackers
-            .get(&id)
-            .map_or(0, |tracker| tracker.entered.sum)
+        self.recent_arrivals.get(&id).copied().unwrap_or(0)
     }
 
     pub(super) fn examine(
@@ -145,10 +212,7 @@ impl QueueCheck {
         causes: &KnownCauses<'_>,
         report: &mut Report,
     ) {
-        // A queue that this examination has not observed no longer needs its state.
-        self.trackers
-            .retain(|_, tracker| tracker.sample.uptime_seconds == host.now);
-        self.trackers.shrink_to(2 * self.trackers.len());
+        self.previous_at = host.now;
         std::mem::take(&mut self.old_messages).examine(host, causes, report);
         self.thresholds.examine(host, report);
         self.paused.sort_by_key(|queue| Reverse(queue.ready));

@@ -3,7 +3,6 @@
 //! Each value is called a *figure*, and [`ObjectMetrics`] has all figures of one object at one
 //! time.
 
-use std::borrow::Borrow;
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, ChannelView, Consumed, ExchangeView, QueueView, Shard};
@@ -11,8 +10,8 @@ use menzil_model::{ConnectionId, ExchangeId, QueueId, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::monitoring::queue_totals::QueueTotals;
 
-use crate::ages::OldestEntry;
 use MetricGroup::{Churn, Data, Length, Messages, Resources};
 
 /// Identifies an object. An object that is deleted and declared again gets a new key.
@@ -53,38 +52,6 @@ pub(crate) struct ObjectMetrics {
 
 /// A figure's group, its name in the API, and its value.
 type Figure = (MetricGroup, &'static str, u64);
-
-/// The total lengths of several queues.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct QueueLengthTotals {
-    pub(crate) queues: u64,
-    ready: u64,
-    unsettled: u64,
-    /// The part of `ready` that streams retain.
-    in_streams: u64,
-    pub(crate) oldest: Option<OldestEntry>,
-}
-
-impl QueueLengthTotals {
-    pub(crate) fn from_queues(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
-        let mut totals = Self::default();
-        for queue in queues {
-            let queue: &QueueView = queue.borrow();
-            totals.queues += 1;
-            totals.ready += queue.ready;
-            totals.unsettled += queue.unsettled;
-            if queue.stream.is_some() {
-                totals.in_streams += queue.ready;
-            }
-            if let Some(entry) = OldestEntry::from_queue(queue)
-                && totals.oldest.is_none_or(|oldest| entry < oldest)
-            {
-                totals.oldest = Some(entry);
-            }
-        }
-        totals
-    }
-}
 
 impl ObjectMetrics {
     /// The index of a queue's `publish`, an exchange's `publish_in` and a link's `forwarded`.
@@ -161,7 +128,7 @@ impl ObjectMetrics {
         Self::new(Key::Connection(handle.id), &[&figures])
     }
 
-    pub(crate) fn from_vhost(shard: &ShardDriver, lengths: QueueLengthTotals) -> Self {
+    pub(crate) fn from_vhost(shard: &ShardDriver, lengths: &QueueTotals) -> Self {
         let counters = shard.inspect(Shard::counters);
         let figures = [
             (Messages, "publish", counters.published),

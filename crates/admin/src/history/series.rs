@@ -9,6 +9,8 @@ pub(super) struct Series {
     pub(super) sampled_at: u64,
     /// The time of the last stored sample, which is when the values last changed.
     pub(super) changed_at: u64,
+    /// For a queue, the index of its page in its shard.
+    pub(super) page: usize,
     /// The memory that one sample uses.
     sample_bytes: usize,
 }
@@ -25,6 +27,7 @@ impl Series {
             began_at_zero,
             sampled_at: 0,
             changed_at: 0,
+            page: 0,
             sample_bytes: 0,
         }
     }
@@ -37,6 +40,11 @@ impl Series {
             self.samples.reserve_exact(1);
             self.samples.push(Sample { second, values });
         }
+        self.keep_until(second);
+    }
+
+    /// Records that the last values still apply.
+    pub(super) fn keep_until(&mut self, second: u64) {
         let is_new_minute = self.sampled_at / MINUTE != second / MINUTE;
         if is_new_minute && self.len() > 1 {
             self.downsample(second);

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use menzil_core::{QueueView, Traffic};
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::monitoring::queue_totals::QueueTotals;
 use menzil_node::monitoring::views;
 
-use super::page::{Family, Labels, MetricsWriter};
+use super::page::{Family, Labels, MetricsWriter, UNLABELLED};
 use super::traffic::DELIVERIES;
 
 pub(super) fn write(
@@ -19,6 +20,9 @@ pub(super) fn write(
     total: &Traffic,
     node: &menzil_node::driver::Node,
 ) {
+    if !writer.scope.is_per_object() {
+        return write_totals(writer, shards, total, node);
+    }
     // These lists are parallel: for each queue, they hold its view, the current time of its virtual
     // host, and that virtual host.
     let mut queues = Vec::new();
@@ -39,28 +43,54 @@ pub(super) fn write(
 
     super::stored::write(writer, node, &queue_shards, &queues);
     super::streams::write(writer, queue_shards.into_iter().zip(&queues));
-    super::ages::write(writer, &queues, &times);
-    write_counts(writer, &queues, total);
-    if writer.scope.is_per_object() {
-        write_per_queue(writer, &queues, &times);
-    }
+    let sizes: Vec<_> = queues
+        .iter()
+        .map(|(labels, queue)| (labels.clone(), QueueTotals::from_queue(queue)))
+        .collect();
+    super::ages::write(writer, &queues, &sizes, &times);
+    write_sizes(writer, &sizes);
+    write_counters(writer, &queues, total);
+    write_per_queue(writer, &queues, &times);
 }
 
-/// Writes the families that also have a total. The counters in `total` include deleted queues.
-fn write_counts(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], total: &Traffic) {
+/// Writes an aggregated scrape, which visits only the queues that have changed.
+fn write_totals(
+    writer: &mut MetricsWriter<'_>,
+    shards: &[Arc<ShardDriver>],
+    total: &Traffic,
+    node: &menzil_node::driver::Node,
+) {
+    let sizes: Vec<_> = shards
+        .iter()
+        .map(|shard| (UNLABELLED.clone(), shard.queue_totals()))
+        .collect();
+    let times: Vec<_> = shards.iter().map(|shard| shard.now_ms(node)).collect();
+    let lags = sizes.iter().map(|(_, totals)| totals.stream_lag_max);
+    super::streams::write_largest_lag(writer, lags.max().unwrap_or(0));
+    super::ages::write_oldest(writer, &sizes, &times);
+    write_sizes(writer, &sizes);
+    write_counters(writer, &[], total);
+}
+
+fn write_sizes(writer: &mut MetricsWriter<'_>, sizes: &[(Labels, QueueTotals)]) {
+    let count: u64 = sizes.iter().map(|(_, totals)| totals.queues).sum();
     // This metric belongs to no group, so a detailed scrape omits it.
     writer
         .begin_group(&[])
-        .write_scalar("rabbitmq_queues", queues.len(), "Queues.");
+        .write_scalar("rabbitmq_queues", count, "Queues.");
     writer
         .begin_group(&["queue_coarse_metrics"])
-        .write_per_object(LENGTHS, queues);
+        .write_per_object(LENGTHS, sizes);
     writer
         .begin_group(&["queue_consumer_count", "queue_metrics"])
-        .write_per_object(CONSUMERS, queues);
+        .write_per_object(CONSUMERS, sizes);
     writer
         .begin_group(&["queue_metrics"])
-        .write_per_object(BYTES, queues);
+        .write_per_object(BYTES, sizes);
+}
+
+/// The counters in `total` include deleted queues.
+fn write_counters(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], total: &Traffic) {
     writer
         .begin_group(&["queue_delivery_metrics"])
         .write_counters(
@@ -132,7 +162,7 @@ fn write_per_queue(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)
 const PREFIX: &str = "rabbitmq_queue_";
 
 #[rustfmt::skip]
-const LENGTHS: &[Family<QueueView>] = &[
+const LENGTHS: &[Family<QueueTotals>] = &[
     ("rabbitmq_queue_messages", |queue| queue.ready + queue.unsettled,
         "Ready and unacknowledged messages."),
     ("rabbitmq_queue_messages_ready", |queue| queue.ready,
@@ -142,13 +172,13 @@ const LENGTHS: &[Family<QueueView>] = &[
 ];
 
 #[rustfmt::skip]
-const CONSUMERS: &[Family<QueueView>] = &[
+const CONSUMERS: &[Family<QueueTotals>] = &[
     ("rabbitmq_queue_consumers", |queue| queue.consumers,
         "Consumers."),
 ];
 
 #[rustfmt::skip]
-const BYTES: &[Family<QueueView>] = &[
+const BYTES: &[Family<QueueTotals>] = &[
     ("rabbitmq_queue_messages_ready_bytes", |queue| queue.ready_bytes,
         "Body size of ready messages."),
     ("rabbitmq_queue_messages_unacked_bytes", |queue| queue.unsettled_bytes,

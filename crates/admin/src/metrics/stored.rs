@@ -46,7 +46,7 @@ pub(super) fn write(
     shards: &[&Arc<ShardDriver>],
     queues: &[(Labels, QueueView)],
 ) {
-    if !writer.scope.is_per_object() || !writer.scope.includes_any_group(&[GROUP]) {
+    if !writer.scope.includes_any_group(&[GROUP]) {
         return;
     }
     writer.begin_group(&[GROUP]);

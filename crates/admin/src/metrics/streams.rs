@@ -13,6 +13,12 @@ const GROUP: &str = "stream_consumer_metrics";
 const LAG_NAME: &str = "rabbitmq_stream_consumer_max_offset_lag";
 const LAG_HELP: &str = "Messages that the slowest connected reader has not been sent yet.";
 
+pub(super) fn write_largest_lag(writer: &mut MetricsWriter<'_>, lag: u64) {
+    writer
+        .begin_group(&[GROUP])
+        .write_scalar(LAG_NAME, lag, LAG_HELP);
+}
+
 /// Writes the metrics of the streams among `queues`, each of which comes with its virtual host.
 pub(super) fn write<'a>(
     writer: &mut MetricsWriter<'_>,
@@ -27,10 +33,6 @@ pub(super) fn write<'a>(
         }
     }
     writer.begin_group(&[GROUP]);
-    if !writer.scope.is_per_object() {
-        let lags = streams.iter().map(|(_, stream)| stream.lag_max);
-        return writer.write_scalar(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
-    }
     writer.write_per_object(FAMILIES, &streams);
     // The consumers' lags need reads of the stream's index, so they are computed only on request.
     if !writer.scope.includes_any_group(&[GROUP]) {

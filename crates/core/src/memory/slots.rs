@@ -4,7 +4,8 @@
 //! after a removal, so each lookup also compares the key: a stale index finds nothing.
 //!
 //! The map can be copied incrementally while it changes. The copy visits every slot once, and then
-//! revisits the slots that changed after they were copied.
+//! revisits the slots that changed after they were copied. Each slot also counts its changes, so that a
+//! periodic scan can skip the items that are as it last saw them.
 
 use std::hash::Hash;
 
@@ -30,9 +31,15 @@ impl SlotIndex {
 #[derive(Debug)]
 pub(crate) struct SlotMap<K, V> {
     indexes: Map<K, SlotIndex>,
-    items: Vec<Option<(K, Box<V>)>>,
+    slots: Vec<Slot<K, V>>,
     free_slots: Vec<SlotIndex>,
     tracker: Option<Box<ChangeTracker>>,
+}
+
+#[derive(Debug)]
+struct Slot<K, V> {
+    item: Option<(K, Box<V>)>,
+    revision: u64,
 }
 
 /// Tracks which items changed while the map is copied incrementally.
@@ -60,7 +67,7 @@ impl<K, V> Default for SlotMap<K, V> {
     fn default() -> Self {
         Self {
             indexes: Map::default(),
-            items: Vec::new(),
+            slots: Vec::new(),
             free_slots: Vec::new(),
             tracker: None,
         }
@@ -75,8 +82,8 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Returns the item in this slot if it has this key.
     #[inline]
     pub(crate) fn get_by_slot(&self, index: SlotIndex, key: K) -> Option<&V> {
-        match self.items.get(index.position()) {
-            Some(Some((stored_key, item))) if *stored_key == key => Some(item),
+        match &self.slots.get(index.position())?.item {
+            Some((stored_key, item)) if *stored_key == key => Some(item),
             _ => None,
         }
     }
@@ -85,19 +92,33 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
         // The caller may modify the item, so every mutable access counts as a change.
-        self.record_change(index);
-        match self.items.get_mut(index.position()) {
-            Some(Some((stored_key, item))) if *stored_key == key => Some(item),
+        match self.changed_item(index)? {
+            Some((stored_key, item)) if *stored_key == key => Some(item),
             _ => None,
         }
     }
 
-    /// Makes an incremental copy visit the slot again.
+    /// Makes scans and an incremental copy visit the slot again.
     #[inline]
     pub(crate) fn record_change(&mut self, index: SlotIndex) {
+        self.changed_item(index);
+    }
+
+    #[inline]
+    fn changed_item(&mut self, index: SlotIndex) -> Option<&mut Option<(K, Box<V>)>> {
         if let Some(tracker) = &mut self.tracker {
             tracker.record_change(index);
         }
+        let slot = self.slots.get_mut(index.position())?;
+        slot.revision += 1;
+        Some(&mut slot.item)
+    }
+
+    /// Returns a number that increases with each change in `count` slots starting at `from`; `None`
+    /// past the last slot.
+    pub(crate) fn revision_of_slots(&self, from: usize, count: usize) -> Option<u64> {
+        let page = self.slots.get(from..)?.iter().take(count);
+        (from < self.slots.len()).then(|| page.map(|slot| slot.revision).sum())
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
@@ -126,11 +147,10 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Like [`SlotMap::insert`], for an item that is already allocated.
     pub(crate) fn insert_boxed(&mut self, key: K, item: Box<V>) -> SlotIndex {
         let index = self.slot_of(&key).unwrap_or_else(|| self.allocate_slot());
-        if let Some(slot) = self.items.get_mut(index.position()) {
-            *slot = Some((key, item));
+        if let Some(stored) = self.changed_item(index) {
+            *stored = Some((key, item));
             self.indexes.insert(key, index);
         }
-        self.record_change(index);
         index
     }
 
@@ -138,29 +158,31 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         if let Some(index) = self.free_slots.pop() {
             return index;
         }
-        self.items.push(None);
-        SlotIndex::from_position(self.items.len() - 1)
+        self.slots.push(Slot {
+            item: None,
+            revision: 0,
+        });
+        SlotIndex::from_position(self.slots.len() - 1)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let index = self.indexes.remove(key)?;
-        let (_, item) = self.items.get_mut(index.position())?.take()?;
+        let (_, item) = self.changed_item(index)?.take()?;
         self.free_slots.push(index);
-        self.record_change(index);
         Some(*item)
     }
 
     /// Takes the item out of a slot, which stays reserved for its key. An incremental copy does not
     /// see this as a change. [`SlotMap::restore_item`] must be called before the key is removed.
     pub(crate) fn take_item(&mut self, index: SlotIndex) -> Option<Box<V>> {
-        let (_, item) = self.items.get_mut(index.position())?.take()?;
+        let (_, item) = self.slots.get_mut(index.position())?.item.take()?;
         Some(item)
     }
 
     /// Reverses [`SlotMap::take_item`].
     pub(crate) fn restore_item(&mut self, index: SlotIndex, key: K, item: Box<V>) {
-        if let Some(slot) = self.items.get_mut(index.position()) {
-            *slot = Some((key, item));
+        if let Some(slot) = self.slots.get_mut(index.position()) {
+            slot.item = Some((key, item));
         }
     }
 
@@ -169,9 +191,9 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.items
+        self.slots
             .iter()
-            .flatten()
+            .filter_map(|slot| slot.item.as_ref())
             .map(|(key, item)| (key, item.as_ref()))
     }
 
@@ -190,9 +212,11 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         from: usize,
         count: usize,
     ) -> Option<impl Iterator<Item = (K, &V)>> {
-        let page = self.items.get(from..)?.iter().take(count);
-        let occupied = page.flatten().map(|(key, item)| (*key, item.as_ref()));
-        (from < self.items.len()).then_some(occupied)
+        let page = self.slots.get(from..)?.iter().take(count);
+        let occupied = page
+            .filter_map(|slot| slot.item.as_ref())
+            .map(|(key, item)| (*key, item.as_ref()));
+        (from < self.slots.len()).then_some(occupied)
     }
 
     /// Starts tracking changes for an incremental copy. No item counts as copied yet.
@@ -211,7 +235,7 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&V>)> {
         let tracker = self.tracker.as_mut()?;
-        let position = if tracker.is_copied.len() < self.items.len() {
+        let position = if tracker.is_copied.len() < self.slots.len() {
             tracker.is_copied.push(true);
             tracker.is_copied.len() - 1
         } else {
@@ -219,20 +243,20 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
             *tracker.is_copied.get_mut(position)? = true;
             position
         };
-        let item = self.items.get(position)?.as_ref();
+        let item = self.slots.get(position)?.item.as_ref();
         Some((position, item.map(|(_, item)| item.as_ref())))
     }
 
     /// Returns the number of slots that the incremental copy has yet to visit.
     pub(crate) fn slots_left_to_copy(&self) -> usize {
         self.tracker.as_ref().map_or(0, |tracker| {
-            self.items.len() - tracker.is_copied.len() + tracker.changed.len()
+            self.slots.len() - tracker.is_copied.len() + tracker.changed.len()
         })
     }
 
     /// Returns the number of slots, occupied or free.
     pub(crate) fn slot_count(&self) -> usize {
-        self.items.len()
+        self.slots.len()
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
@@ -260,6 +284,25 @@ mod tests {
             (slots.get_by_slot(index, 7), slots.get_by_slot(index, 8)),
             (None, Some(&'b'))
         );
+    }
+
+    #[test]
+    fn each_change_raises_the_revision_of_its_own_slots() {
+        let mut slots = SlotMap::default();
+        slots.insert(1_u64, 'a');
+        let other = slots.revision_of_slots(0, 1);
+        let changes: [fn(&mut SlotMap<u64, char>); 4] = [
+            |slots| _ = slots.insert(2, 'b'),
+            |slots| _ = slots.get_mut(&2),
+            |slots| _ = slots.remove(&2),
+            |slots| _ = slots.insert(3, 'c'),
+        ];
+        for change in changes {
+            let before = slots.revision_of_slots(1, 9);
+            change(&mut slots);
+            assert!(slots.revision_of_slots(1, 9) > before);
+            assert_eq!(slots.revision_of_slots(0, 1), other);
+        }
     }
 
     proptest! {

@@ -477,6 +477,11 @@ impl QueueTable {
             .filter_map(|dormant_box| Some(&dormant_box.as_deref()?.as_ref()?.session))
     }
 
+    /// See [`SlotMap::revision_of_slots`].
+    pub(crate) fn revision_of_slots(&self, from: usize, count: usize) -> Option<u64> {
+        self.resident.revision_of_slots(from, count)
+    }
+
     /// See [`SlotMap::track_changes`].
     pub(crate) fn track_changes(&mut self) {
         self.resident.track_changes();

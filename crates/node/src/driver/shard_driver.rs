@@ -17,6 +17,7 @@ mod mqtt;
 mod observe;
 mod publisher_pause;
 mod resumption;
+mod scans;
 mod stomp;
 mod stories;
 mod stream;
@@ -32,8 +33,8 @@ use menzil_base::entropy::entropy;
 use menzil_cluster::CheckpointPosition;
 use menzil_core::viewer::ViewerId;
 use menzil_core::{
-    Counters, Delay, DelaySummary, Effective, Frozen, Object, Output, QUEUES_COUNTED,
-    QUEUES_PER_SCAN, QueueSummary, SessionStats, Shard, Summary, TransientIdentity,
+    Counters, Delay, DelaySummary, Effective, Frozen, Object, Output, QUEUES_COUNTED, QueueSummary,
+    SessionStats, Shard, Summary, TransientIdentity,
 };
 use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
@@ -69,6 +70,7 @@ pub struct ShardDriver {
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
     blocks: blocks::BlockState,
+    scans: scans::Scans,
     detachments: detached::Detachments,
     /// Each client that is entering the shard holds a read guard in its [`AdmissionGuard`]. A
     /// change of leader takes the write lock to wait for these clients.
@@ -170,6 +172,7 @@ impl ShardDriver {
             }),
             is_deleted: AtomicBool::new(false),
             blocks: blocks::BlockState::new(),
+            scans: scans::Scans::default(),
             detachments: detached::Detachments::default(),
             admissions: Arc::default(),
             requests: Arc::default(),
@@ -416,26 +419,6 @@ impl ShardDriver {
             .finish(&mut node.log.shard_log(self.id, &self.commit_progress));
         let frozen = state.shard.freeze_draft(draft);
         Some((frozen, record_position()))
-    }
-
-    /// Estimates the size of the shard's checkpoint in bytes.
-    pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let mut bytes = self.inspect(Shard::checkpoint_bytes_of_topology);
-        let mut start = 0;
-        while let Some(queue_bytes) = self.inspect(|shard| shard.checkpoint_bytes_of_queues(start))
-        {
-            bytes += queue_bytes;
-            start += QUEUES_PER_SCAN;
-        }
-        bytes
-    }
-
-    /// Estimates the memory of the copies from which the shard's checkpoint is written.
-    pub(crate) fn checkpoint_copy_bytes(&self) -> u64 {
-        (0..)
-            .step_by(QUEUES_PER_SCAN)
-            .map_while(|start| self.inspect(|shard| shard.checkpoint_copy_bytes(start)))
-            .sum()
     }
 
     /// Prepares the shard for a clean shutdown.

@@ -92,7 +92,7 @@ impl Shards {
         for driver in self.all().filter(|driver| !driver.is_deleted()) {
             sum += driver.totals();
             // Traffic is read in numbered parts, so that each lock of the shard is short.
-            for traffic in (0..).map_while(|part| driver.inspect(|shard| shard.traffic(part))) {
+            for traffic in (0..).map_while(|part| driver.traffic(part)) {
                 sum.traffic += traffic;
             }
         }

@@ -73,3 +73,30 @@ fn a_full_queue_is_reported_for_two_minutes_after_its_last_drop() {
     }
     assert!(!reports(&node, "queue_full"));
 }
+
+#[test]
+fn an_idle_queue_keeps_its_samples_and_its_message_becomes_old() {
+    let node = TestNode::started();
+    node.api().declare_queue("orders");
+    node.api().publish("orders");
+    let newest_sample = || {
+        let queue = node.api().get("queues/%2F/orders?lengths_age=5&lengths_incr=5");
+        queue["messages_details"]["samples"][0]["sample"].clone()
+    };
+    for _ in 0..4 {
+        node.advance(EXAMINATION_INTERVAL);
+    }
+    assert_eq!(newest_sample(), 1);
+    node.api().delete("reset");
+    for _ in 0..4 {
+        node.advance(EXAMINATION_INTERVAL);
+    }
+    assert_eq!(newest_sample(), 1);
+
+    node.advance(Duration::from_mins(59));
+    assert!(!reports(&node, "old_messages"));
+    node.advance(Duration::from_mins(1));
+    assert!(reports(&node, "old_messages"));
+    node.advance(EXAMINATION_INTERVAL);
+    assert!(reports(&node, "old_messages"));
+}

@@ -125,3 +125,29 @@ def test_totals_are_exact_when_objects_are_deleted_during_scrapes(node):
     assert decreased(before, after) == {}
     for kind in "queue", "exchange", "channel":
         assert after[f"rabbitmq_{kind}_messages_published_total"] == count * rounds
+
+
+def test_totals_and_pages_follow_a_change_among_many_idle_queues(node):
+    conn = node.amqp(confirms=True)
+    for number in range(2100):
+        conn.send(1, "queue.declare", queue=f"q{number:04}", exclusive=True, nowait=True)
+
+    def publish(queue):
+        conn.publish(1, "", queue, b"x")
+        conn.expect(1, "basic.ack")
+
+    def figures():
+        metrics, page = node.metrics(), node.api().get("queues?page=16&page_size=100")
+        assert metrics["rabbitmq_queues"] == page["total_count"]
+        assert metrics["rabbitmq_queue_messages"] == node.api().get("overview")["queue_totals"]["messages"]
+        first = page["items"][0]
+        return (page["total_count"], metrics["rabbitmq_queue_messages"],
+                metrics["rabbitmq_queue_messages_published_total"], first["name"], first["messages"])
+
+    publish("q0000")
+    assert figures() == figures() == (2100, 1, 1, "q1500", 0)
+    publish("q1500")
+    assert figures() == (2100, 2, 2, "q1500", 1)
+    conn.call(1, "queue.delete", queue="q0000")
+    conn.call(1, "queue.declare", queue="z", exclusive=True)
+    assert figures() == (2100, 1, 2, "q1501", 0)

@@ -5,9 +5,9 @@
 
 use menzil_core::{QueueView, Targets};
 use menzil_model::{Name, QueueId, Set};
+use menzil_node::monitoring::queue_totals::OldestEntry;
 
 use super::{KnownCauses, controls, dead_letters};
-use crate::ages::OldestEntry;
 use crate::doctor::Host;
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::report::Report;
@@ -47,7 +47,8 @@ impl OldMessageCheck {
     /// Records a queue's dead-letter route, and the queue itself if it has an old message. Delay
     /// queues, in which messages are meant to wait for their TTL, are left out, as are paused ones
     /// and those with their own `alert-max-age`.
-    pub(super) fn observe(&mut self, queue: &QueueView) {
+    /// Returns the time from which the queue is reported, unless it changes.
+    pub(super) fn observe(&mut self, queue: &QueueView) -> u64 {
         if let Some((exchange, key)) = queue.dead_letter_route()
             && self.dead_letter_routes.len() < ROUTES_MAX
         {
@@ -55,21 +56,25 @@ impl OldMessageCheck {
                 .insert((exchange.clone(), key.cloned()));
         }
         if let Some(oldest) = OldestEntry::from_queue(queue)
-            && oldest.arrival.age_seconds(self.now_ms) >= OLD_SECONDS
             && !dead_letters::is_delay_queue(queue)
             && !queue.is_paused
             && queue
                 .alert_thresholds()
                 .is_none_or(|own| own.age_ms_max.is_none())
         {
-            self.queues.push(OldQueue {
-                id: queue.definition.id,
-                name: queue.definition.name.clone(),
-                oldest,
-                length: queue.ready + queue.unsettled,
-                consumers: queue.consumers,
-            });
+            let due_ms = oldest.arrival.at + OLD_SECONDS * 1000;
+            if due_ms <= self.now_ms {
+                self.queues.push(OldQueue {
+                    id: queue.definition.id,
+                    name: queue.definition.name.clone(),
+                    oldest,
+                    length: queue.ready + queue.unsettled,
+                    consumers: queue.consumers,
+                });
+            }
+            return due_ms;
         }
+        u64::MAX
     }
 
     /// Reports the queues with old messages, except those that another finding explains, and

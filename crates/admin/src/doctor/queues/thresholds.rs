@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 
 use menzil_core::QueueView;
 use menzil_model::{Map, Name, QueueId};
+use menzil_node::monitoring::queue_totals::OldestEntry;
 
 use super::controls;
-use crate::ages::OldestEntry;
 use crate::doctor::Host;
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::report::Report;
@@ -49,10 +49,12 @@ impl ThresholdCheck {
         self.previous = std::mem::take(&mut self.current);
     }
 
-    pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
+    /// Returns whether the queue is beyond a threshold, or will be unless it changes.
+    pub(super) fn observe(&mut self, queue: &QueueView, now: u64) -> bool {
         let Some(thresholds) = queue.alert_thresholds() else {
-            return;
+            return false;
         };
+        let breach_count = self.current.len();
         let age_ms = OldestEntry::from_queue(queue)
             .map_or(0, |oldest| oldest.arrival.age_seconds(self.now_ms) * 1000);
         for (measure, value, threshold) in [
@@ -83,6 +85,8 @@ impl ThresholdCheck {
                 self.current.insert(key, breach);
             }
         }
+        let is_aging = thresholds.age_ms_max.is_some() && queue.ready + queue.unsettled > 0;
+        is_aging || self.current.len() > breach_count
     }
 
     pub(super) fn examine(&self, host: &Host<'_>, report: &mut Report) {

@@ -7,6 +7,7 @@ use menzil_core::Shard;
 use menzil_model::fact::ExchangeKind;
 use menzil_node::auth::users::Tag;
 
+use crate::ages::OldestMessage;
 use crate::cluster_status::{Report, Reports};
 use crate::definitions::at_start::{CLUSTER_TAGS, parse_tags};
 use crate::history::{MetricGroup, ObjectMetrics};
@@ -46,11 +47,11 @@ fn build_overview(request: &ReadRequest, rates: &Rates<'_>, peer_reports: &Repor
     for shard in &request.shards {
         let queue_totals = request.queue_totals(shard);
         let objects = shard.inspect(Shard::summary_of_objects);
-        vhost_metrics.push(ObjectMetrics::from_vhost(shard, queue_totals));
+        vhost_metrics.push(ObjectMetrics::from_vhost(shard, &queue_totals));
         oldest_messages.extend(
             queue_totals
-                .oldest
-                .and_then(|message| message.describe(shard, rates.now_ms(shard))),
+                .oldest()
+                .and_then(|entry| OldestMessage::new(entry, shard, rates.now_ms(shard))),
         );
         queues += queue_totals.queues;
         exchanges += objects.exchanges;

@@ -13,16 +13,16 @@ use std::time::Instant;
 use menzil_core::{PoliciesView, QueueView, Shard};
 use menzil_model::{Map, ShardId, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::monitoring::queue_totals::QueueTotals;
 use menzil_node::monitoring::views;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::history::QueueLengthTotals;
 use crate::http::response::reply::thread_cpu_time;
 
 pub(crate) struct QueueSnapshot {
     pub(crate) policies: PoliciesView,
-    pub(crate) lengths: QueueLengthTotals,
+    pub(crate) lengths: QueueTotals,
     taken_at: Instant,
     queues: Vec<QueueView>,
     /// The concatenated names of all queues. One buffer makes sorting and filtering faster.
@@ -51,7 +51,7 @@ impl QueueSnapshot {
         order.dedup_by(|a, b| name(a) == name(b));
         Self {
             policies: shard.inspect(Shard::view_policies),
-            lengths: QueueLengthTotals::from_queues(queues.iter()),
+            lengths: QueueTotals::from_queues(&queues),
             taken_at,
             queues,
             names,

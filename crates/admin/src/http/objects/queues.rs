@@ -4,6 +4,7 @@
 //! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the
 //! path's virtual host. `Short` is a name of at most 255 bytes.
 
+mod page;
 pub(crate) mod pause;
 mod storage;
 
@@ -57,6 +58,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 }
 
 fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+    if let Some(reply) = page::by_name(request, rates) {
+        return reply;
+    }
     let snapshots: Vec<_> = request
         .shards
         .iter()

@@ -7,9 +7,9 @@ use menzil_model::{Name, text_of};
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::monitoring::queue_totals::QueueTotals;
 use tokio::sync::Semaphore;
 
-use crate::history::QueueLengthTotals;
 use crate::http::Admin;
 use crate::http::objects::queue_snapshot::{LiveRequest, QueueSnapshot};
 use crate::http::prelude::*;
@@ -88,11 +88,16 @@ impl ReadRequest {
         }
     }
 
+    /// Whether the request belongs to a live stream, which shares its snapshots.
+    pub(crate) fn is_live(&self) -> bool {
+        self.live_request.is_some()
+    }
+
     /// Returns the total length of a virtual host's queues. Blocks the thread.
-    pub(crate) fn queue_totals(&self, shard: &ShardDriver) -> QueueLengthTotals {
+    pub(crate) fn queue_totals(&self, shard: &ShardDriver) -> QueueTotals {
         match &self.live_request {
             Some(live_request) => live_request.snapshot(shard).lengths,
-            None => QueueLengthTotals::from_queues(menzil_node::monitoring::views::queues(shard)),
+            None => shard.queue_totals(),
         }
     }
 

@@ -8,11 +8,10 @@
 use std::cell::Cell;
 
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::monitoring::views;
 use serde_json::Map;
 
 use crate::history::History;
-use crate::history::{Key, MetricGroup, ObjectMetrics, QueueLengthTotals, slope};
+use crate::history::{Key, MetricGroup, ObjectMetrics, slope};
 use crate::http::prelude::*;
 
 /// Formats rates and samples with the options of one request.
@@ -106,11 +105,11 @@ impl<'a> Rates<'a> {
         }
     }
 
-    /// Adds the counters and rates of a virtual host. This visits all of its queues.
+    /// Adds the counters and rates of a virtual host. Blocks the thread.
     pub(crate) fn add_vhost_fields(&self, object: &mut Value, shard: &ShardDriver) {
         self.add_fields(
             object,
-            ObjectMetrics::from_vhost(shard, QueueLengthTotals::from_queues(views::queues(shard))),
+            ObjectMetrics::from_vhost(shard, &shard.queue_totals()),
         );
     }
 

@@ -14,8 +14,23 @@ impl Shard {
     /// Returns the traffic totals of one slice of the queues, exchanges and channels; `None` past
     /// the last slice. The totals never decrease.
     pub fn traffic(&self, slice: usize) -> Option<Traffic> {
+        self.traffic_with(slice, self.queue_traffic(slice * VIEW_PAGE_SLOTS))
+    }
+
+    /// Returns the totals of the existing queues in the slice that begins at the slot `from`.
+    #[doc(hidden)]
+    pub fn queue_traffic(&self, from: usize) -> Option<Traffic> {
+        let mut sum = Traffic::default();
+        for queue in self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)? {
+            sum.add_queue_counters(queue);
+        }
+        Some(sum)
+    }
+
+    /// Like [`Shard::traffic`], for a caller that has the current result of [`Shard::queue_traffic`].
+    #[doc(hidden)]
+    pub fn traffic_with(&self, slice: usize, queues: Option<Traffic>) -> Option<Traffic> {
         let from = slice * VIEW_PAGE_SLOTS;
-        let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS);
         let channels = self.clients.channels.values_in_slots(from, VIEW_PAGE_SLOTS);
         let exchanges = self.topology.publish_counters_paginated(from);
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
@@ -28,10 +43,7 @@ impl Shard {
             .get(&slice)
             .copied()
             .unwrap_or_default();
-        for queue in queues.into_iter().flatten() {
-            sum.add_queue_counters(queue);
-        }
-
+        sum += queues.unwrap_or_default();
         for channel in channels.into_iter().flatten() {
             sum.add_channel_counters(channel);
         }

@@ -250,6 +250,19 @@ impl Shard {
         Some(views)
     }
 
+    /// Returns a number that changes with any queue of the batch that begins at `from`, or `None` past
+    /// the last slot. It does not cover holds, a stream's readers, or whether a consumer has room.
+    #[doc(hidden)]
+    pub fn queue_revision(&self, from: usize) -> Option<u64> {
+        self.queues.by_id.revision_of_slots(from, VIEW_PAGE_SLOTS)
+    }
+
+    /// Returns a number that changes whenever a queue gains or loses its name.
+    #[doc(hidden)]
+    pub fn queue_names_revision(&self) -> u64 {
+        self.topology.queue_names_revision()
+    }
+
     /// Returns a batch of channels, paginated like [`Shard::view_queues`].
     pub fn view_channels(&self, from: usize) -> Option<Vec<ChannelView>> {
         let page = self
