@@ -159,14 +159,7 @@ impl Shard {
                 continue;
             }
 
-            if self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(Queue::is_bridge_session)
-            {
-                self.begin_grace_period(id);
-            }
+            self.renew_grace_period_after_start(id);
             if let Some(slot) = self.queues.by_id.slot_of(&id) {
                 // Unacknowledged messages are ready again, which may exceed the length limit.
                 self.queues.suspend_if_over_limit(id, slot);

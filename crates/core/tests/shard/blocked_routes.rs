@@ -408,3 +408,21 @@ fn new_limits_do_not_end_a_grace_period() {
     clients.world.publish("amq.topic", "down", "x");
     assert_eq!(counts(&clients.world), (160, 0));
 }
+
+#[test]
+fn a_session_that_starts_above_its_limit_keeps_that_limit() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting().receives(5));
+    clients.subscribe(2, "down", 1);
+    for _ in 0..110 {
+        clients.world.publish("amq.topic", "down", "x");
+    }
+    clients.world.restart();
+    clients.world.pass_time(0);
+    for _ in 0..50 {
+        clients.world.publish("amq.topic", "down", "x");
+    }
+    assert_eq!(counts(&clients.world).0, 100);
+}

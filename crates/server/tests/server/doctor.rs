@@ -80,7 +80,9 @@ fn an_idle_queue_keeps_its_samples_and_its_message_becomes_old() {
     node.api().declare_queue("orders");
     node.api().publish("orders");
     let newest_sample = || {
-        let queue = node.api().get("queues/%2F/orders?lengths_age=5&lengths_incr=5");
+        let queue = node
+            .api()
+            .get("queues/%2F/orders?lengths_age=5&lengths_incr=5");
         queue["messages_details"]["samples"][0]["sample"].clone()
     };
     for _ in 0..4 {

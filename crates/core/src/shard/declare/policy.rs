@@ -328,16 +328,16 @@ impl PolicyApplier<'_> {
     pub(crate) fn apply_policies_after_recovery(&mut self, now: u64) {
         self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
-        // crash may have interrupted the enforcement of a limit.
+        // crash may have interrupted the enforcement of a limit. Sessions are trimmed by
+        // `start_serving`, because a refresh would replace their limits by those of a policy.
         let mut objects: Vec<_> = self
             .queues
             .by_id
-            .iter_with_copies(|session| session.would_exceed_length_limit(0, 0))
+            .iter_non_dormant()
             .filter(|queue| {
-                !queue.role.is_delay_or_retention_queue()
+                queue.role.is_visible_to_clients()
                     && queue.settings.overflow == Overflow::DropHead
                     && queue.is_over_length_limit()
-                    && !queue.is_bridge_session()
             })
             .map(|queue| Destination::Queue(queue.definition.id))
             .collect();

@@ -8,6 +8,7 @@
 use menzil_model::QueueId;
 
 use super::backlog::BacklogId;
+use crate::mqtt::SessionOwner;
 use crate::shard::Shard;
 
 /// The length of a grace period, which is about a minute.
@@ -35,6 +36,18 @@ impl Shard {
             periods.entry(id).or_insert(period);
         }
         self.update_limits_of_session(id);
+    }
+
+    /// Grace periods are not stored. A session is assumed to have had one if it belongs to a bridge, or if
+    /// it exceeds its limits and its client has continued from the previous leader.
+    pub(crate) fn renew_grace_period_after_start(&mut self, id: QueueId) {
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && let Some(session) = queue.role.session()
+            && (session.user == SessionOwner::bridge().encode()
+                || queue.has_consumer_or_mqtt_client() && queue.would_exceed_length_limit(0, 0))
+        {
+            self.begin_grace_period(id);
+        }
     }
 
     /// Counts one review, and trims the sessions whose grace period ends.

@@ -14,7 +14,6 @@ use menzil_model::{Fact, QueueId};
 use super::QueueRef;
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::SessionOwner;
 use crate::queue::{PendingDeadLetters, Queue};
 use crate::shard::declare::policy::DROPS_PER_CALL_MAX;
 use crate::shard::publish::PendingEntries;
@@ -179,13 +178,6 @@ impl Queue {
     #[inline]
     fn has_excess_to_drop(&self) -> bool {
         self.drops_head_on_overflow() && self.would_exceed_length_limit(0, 0)
-    }
-
-    /// Such a session can exceed its limits on purpose, so it starts with a grace period.
-    pub(crate) fn is_bridge_session(&self) -> bool {
-        self.role
-            .session()
-            .is_some_and(|session| session.user == SessionOwner::bridge().encode())
     }
 
     /// Whether the queue is over its limit and can be trimmed. Trimming is impossible while the
