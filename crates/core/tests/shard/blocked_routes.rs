@@ -410,7 +410,7 @@ fn new_limits_do_not_end_a_grace_period() {
 }
 
 #[test]
-fn a_session_that_starts_above_its_limit_keeps_that_limit() {
+fn a_session_that_starts_above_its_limit_has_that_limit_after_a_grace_period() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     let mut clients = Clients::with(settings);
@@ -421,6 +421,8 @@ fn a_session_that_starts_above_its_limit_keeps_that_limit() {
     }
     clients.world.restart();
     clients.world.pass_time(0);
+    assert_eq!(counts(&clients.world).0, 105);
+    review(&mut clients.world, 600);
     for _ in 0..50 {
         clients.world.publish("amq.topic", "down", "x");
     }

@@ -13,6 +13,8 @@ use crate::shard::Shard;
 
 /// The length of a grace period, which is about a minute.
 const GRACE_REVIEWS: u32 = 600;
+/// Each review visits all grace periods, and a lowered limit can leave every session above it.
+const RENEWED_PERIODS_MAX: usize = 1000;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GracePeriod {
@@ -38,13 +40,14 @@ impl Shard {
         self.update_limits_of_session(id);
     }
 
-    /// Grace periods are not stored. A session is assumed to have had one if it belongs to a bridge, or if
-    /// it exceeds its limits and its client has continued from the previous leader.
+    /// Grace periods are not stored. A session is assumed to have had one if it belongs to a bridge or
+    /// exceeds its limits.
     pub(crate) fn renew_grace_period_after_start(&mut self, id: QueueId) {
+        let has_room = self.monitoring.blocks.grace_periods.len() < RENEWED_PERIODS_MAX;
         if let Some(queue) = self.queues.by_id.get(&id)
             && let Some(session) = queue.role.session()
             && (session.user == SessionOwner::bridge().encode()
-                || queue.has_consumer_or_mqtt_client() && queue.would_exceed_length_limit(0, 0))
+                || (has_room && queue.would_exceed_length_limit(0, 0)))
         {
             self.begin_grace_period(id);
         }
