@@ -7,6 +7,7 @@
 //!
 //! Topics are stored in blocks that are shared with checkpoints and copied on write.
 
+mod cursor;
 mod levels;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use menzil_model::fact::RetainedRecord;
+use smallvec::SmallVec;
+
+use cursor::Cursor;
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;
@@ -223,14 +227,14 @@ impl RetainedTopics {
         is_wanted: impl Fn(&RetainedRecord) -> bool,
     ) -> RetainedSearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
-        let after = after.map(topic_to_sort_key);
-        let mut from = match &after {
-            Some(after) => Bound::Excluded(after.to_vec()),
-            None => Bound::Included(Vec::new()),
-        };
+        let mut cursor = Cursor::new(self);
+        if let Some(after) = after {
+            // No key lies between a key and the same with a separator appended.
+            cursor.seek(&[&topic_to_sort_key(after)[..], &[SEPARATOR]].concat());
+        }
         let mut found: Vec<(Vec<u8>, RetainedRecord)> = Vec::new();
         let resume_after = loop {
-            let Some((key, record)) = self.first_topic_from(&from) else {
+            let Some(&(ref key, record)) = cursor.topic() else {
                 break None;
             };
             match next_search_step(&levels, key) {
@@ -239,7 +243,7 @@ impl RetainedTopics {
                         break Some(sort_key_to_topic(key));
                     }
                     budget.seeks -= 1;
-                    from = Bound::Excluded(key.to_vec());
+                    cursor.advance();
                 }
                 TopicSearchStep::Match => {
                     let fits = budget.topics > 0 && record.extent.total_bytes <= budget.bytes;
@@ -251,14 +255,14 @@ impl RetainedTopics {
                     budget.topics = budget.topics.saturating_sub(1);
                     budget.bytes = budget.bytes.saturating_sub(record.extent.total_bytes);
                     found.push((sort_key_to_topic(key), record));
-                    from = Bound::Excluded(key.to_vec());
+                    cursor.advance();
                 }
                 TopicSearchStep::Seek(_) if budget.seeks == 0 => {
                     break Some(sort_key_to_topic(key));
                 }
                 TopicSearchStep::Seek(seek_key) => {
                     budget.seeks -= 1;
-                    from = Bound::Included(seek_key);
+                    cursor.seek(&seek_key);
                 }
                 TopicSearchStep::End => break None,
             }
@@ -267,32 +271,6 @@ impl RetainedTopics {
             found,
             resume_after,
         }
-    }
-
-    /// Returns the first topic at or after a lower bound.
-    fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], RetainedRecord)> {
-        let (key, is_inclusive) = match from {
-            Bound::Included(key) => (key.as_slice(), true),
-            Bound::Excluded(key) => (key.as_slice(), false),
-            Bound::Unbounded => (&[][..], true),
-        };
-        let is_before = |other: &[u8]| {
-            if is_inclusive {
-                other < key
-            } else {
-                other <= key
-            }
-        };
-        let in_block = self.block_containing(key).and_then(|(_, block)| {
-            let position = block.partition_point(|(other, _)| is_before(other));
-            block.get(position)
-        });
-        let found = in_block.or_else(|| {
-            let after = (Bound::Excluded(key), Bound::Unbounded);
-            let (_, block) = self.blocks.range::<[u8], _>(after).next()?;
-            block.first()
-        });
-        found.map(|(key, record)| (key.as_ref(), *record))
     }
 
     /// Returns a snapshot of all retained topics, as shared blocks.
@@ -346,8 +324,7 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
         // Skip all topics that begin with `$`.
         return TopicSearchStep::Seek(vec![b'$' + 1]);
     }
-    let levels: Vec<&[u8]> = key.split(|byte| *byte == SEPARATOR).collect();
-    let key_prefix = |count: usize| levels.get(..count).unwrap_or_default().join(&SEPARATOR);
+    let levels: SmallVec<[&[u8]; 8]> = key.split(|byte| *byte == SEPARATOR).collect();
     for (depth, filter_level) in filter.iter().enumerate() {
         if *filter_level == b"#" {
             return TopicSearchStep::Match;
@@ -360,7 +337,7 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
             continue;
         }
         // This level differs from the filter. If the wanted name sorts later, seek to it.
-        let mut seek_key = key_prefix(depth);
+        let mut seek_key = join_levels(&levels, depth);
         if depth > 0 {
             seek_key.push(SEPARATOR);
         }
@@ -374,9 +351,21 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
         return TopicSearchStep::Match;
     }
     // The topic has too many levels, as do all others below the matched prefix.
-    let mut seek_key = key_prefix(filter.len());
+    let mut seek_key = join_levels(&levels, filter.len());
     seek_key.push(AFTER_SUBTOPICS);
     TopicSearchStep::Seek(seek_key)
+}
+
+/// Returns the key of the first `count` levels, with room for a further one of ordinary length.
+fn join_levels(levels: &[&[u8]], count: usize) -> Vec<u8> {
+    let mut key = Vec::with_capacity(128);
+    for (index, level) in levels.iter().take(count).enumerate() {
+        if index > 0 {
+            key.push(SEPARATOR);
+        }
+        key.extend_from_slice(level);
+    }
+    key
 }
 
 /// Seeks to the descendants of a topic that has fewer levels than the filter.
@@ -399,7 +388,7 @@ fn seek_next_wildcard_match(filter: &[&[u8]], levels: &[&[u8]], depth: usize) ->
     let Some(wildcard) = above.iter().rposition(|filter_level| *filter_level == b"+") else {
         return TopicSearchStep::End;
     };
-    let mut seek_key = levels.get(..=wildcard).unwrap_or_default().join(&SEPARATOR);
+    let mut seek_key = join_levels(levels, wildcard + 1);
     seek_key.push(AFTER_SUBTOPICS);
     TopicSearchStep::Seek(seek_key)
 }

@@ -147,6 +147,9 @@ impl Subscriptions {
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
     pub(crate) fn ids_matching_topic(&self, topic: &[u8]) -> SubscriptionIds {
         let mut ids = SubscriptionIds::new();
+        if !self.has_subscription_ids() {
+            return ids;
+        }
 
         // Each item of this stack holds the candidate filters, the length of their matched prefix,
         // and the rest of the topic, which is `None` after the last level.

@@ -3,7 +3,7 @@
 
 use std::ops::Bound;
 
-use super::{AFTER_SUBTOPICS, RetainedTopics, SEPARATOR, topic_to_sort_key};
+use super::{AFTER_SUBTOPICS, Cursor, RetainedTopics, SEPARATOR, topic_to_sort_key};
 
 /// The most blocks that one count visits, because the shard is locked meanwhile.
 const COUNTED_BLOCKS_MAX: usize = 2048;
@@ -17,7 +17,9 @@ impl RetainedTopics {
             || start.to_vec(),
             |name| [&start[..], name, &[AFTER_SUBTOPICS]].concat(),
         );
-        let (key, _) = self.first_topic_from(&Bound::Included(from))?;
+        let mut cursor = Cursor::new(self);
+        cursor.seek(&from);
+        let (key, _) = cursor.topic()?;
         key.strip_prefix(&start[..])?
             .split(|byte| *byte == SEPARATOR)
             .next()
