@@ -14,6 +14,7 @@ mod checkpoint_estimate;
 pub(crate) mod commit_loop;
 pub(crate) mod open;
 pub(crate) mod oversized;
+mod pacing;
 pub(crate) mod preparer;
 pub(crate) mod reader;
 pub(crate) mod reclamation;
@@ -381,6 +382,7 @@ impl Batch<'_> {
         let position = self.push_record(shard, class, references, encode);
         if let Some(pending) = self.pending.as_mut() {
             pending.awaited_records += 1;
+            pending.may_pace = false;
         }
         position
     }

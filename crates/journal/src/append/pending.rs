@@ -33,6 +33,10 @@ pub(crate) struct PendingAppends {
     pub(crate) reference_changes: ReferenceChangeQueue,
     /// The number of buffered records whose commit a caller is waiting for.
     pub(crate) awaited_records: u64,
+    /// Whether only slow publishers wait for the `awaited_records`, if there are any.
+    pub(crate) may_pace: bool,
+    /// The number of batches that slow publishers have ever handed over.
+    pub(crate) slow_batch_count: u64,
     /// Whether to commit at once, even if no caller is waiting for a record.
     pub(crate) commit_requested: bool,
     pub(crate) writer_wait: WriterWaitCondition,
@@ -52,6 +56,8 @@ pub(crate) enum WriterWaitCondition {
     Lazy { bytes: u64 },
     /// The writer delays a group commit briefly, until callers are waiting for `awaited` records.
     GroupCommit { awaited: u64 },
+    /// Like `Lazy`, but the records of slow publishers do not wake the writer.
+    Paced { bytes: u64 },
 }
 
 /// The index that a shard's next record will get.
@@ -115,6 +121,7 @@ impl PendingAppends {
         if is_pending {
             // Even if `deferred` is 0, the record at `position` is awaited.
             self.awaited_records = (self.awaited_records + deferred).max(1);
+            self.may_pace = false;
         }
         is_pending
     }
@@ -137,6 +144,14 @@ impl PendingAppends {
         self.awaited_records > 0 || self.commit_requested
     }
 
+    /// Whether the commit may wait for further slow publishers.
+    pub(crate) fn allows_pacing(&self, bytes_max: u64) -> bool {
+        (self.awaited_records == 0 || self.may_pace)
+            && !self.commit_requested
+            && !self.closed
+            && self.buffer.bytes < bytes_max
+    }
+
     /// Returns whether the writer must be woken for the records just appended. If so, this clears
     /// the wait condition, so that only one caller wakes the writer.
     pub(crate) fn should_wake_writer(&mut self) -> bool {
@@ -149,6 +164,7 @@ impl PendingAppends {
             WriterWaitCondition::GroupCommit { awaited } => {
                 self.awaited_records >= awaited || self.commit_requested
             }
+            WriterWaitCondition::Paced { bytes } => !self.allows_pacing(bytes),
         };
         if wake {
             self.writer_wait = WriterWaitCondition::NotWaiting;

@@ -3,7 +3,7 @@
 //! A record is *awaited* if a caller is waiting for its commit. If only a few records are awaited,
 //! a commit starts at once, and a batch is whatever arrived during the previous sync. With many,
 //! the writer waits briefly so that they share one sync (ADR 0007). Invariant: this delay is at
-//! most half the duration of the previous commit.
+//! most half the duration of the previous commit, unless only slow publishers wait (see `pacing`).
 
 use std::sync::{MutexGuard, PoisonError};
 use std::thread;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use crate::append::pending::{PendingAppends, WriterWaitCondition};
 use crate::disk::Disk;
 use crate::error::StorageError;
+use crate::journal::pacing::Pacing;
 use crate::journal::writer::Commit;
 use crate::journal::{Journal, lock_mutex};
 
@@ -71,6 +72,7 @@ impl<D: Disk> Journal<D> {
             scope.spawn(|| self.reclaim_until_stopped());
             let mut group = None;
             let mut has_more = false;
+            let mut pacing = Pacing::new(Instant::now());
             while has_more || self.wait_for_work(None, group) != WakeReason::Closed {
                 let start = Instant::now();
                 let (commit, is_partial) = self.commit_one_batch()?;
@@ -79,13 +81,18 @@ impl<D: Disk> Journal<D> {
                 has_more = is_partial;
                 if commit.records > 0 {
                     on_commit(&commit);
-                    let pending_awaited = lock_mutex(&self.pending).awaited_records;
+                    let pending = lock_mutex(&self.pending);
                     group = GroupCommit::predict_next_commit(
                         &commit,
-                        pending_awaited,
+                        pending.awaited_records,
                         duration,
                         Instant::now(),
                     );
+                    if let Some(until) = pacing.after_commit(start, pending.slow_batch_count)
+                        && !has_more
+                    {
+                        self.wait_for_slow_publishers(pending, until);
+                    }
                 }
             }
             // The journal is closed. Commit the records that are still pending.
@@ -151,6 +158,21 @@ impl<D: Disk> Journal<D> {
                 .min()
                 .map(|until| until - now);
             pending = self.wait_for_wakeup(pending, timeout);
+            pending.writer_wait = WriterWaitCondition::NotWaiting;
+        }
+    }
+
+    fn wait_for_slow_publishers(
+        &self,
+        mut pending: MutexGuard<'_, PendingAppends>,
+        until: Instant,
+    ) {
+        let bytes = self.options.lazy_bytes_max;
+        while pending.allows_pacing(bytes)
+            && let Some(timeout) = until.checked_duration_since(Instant::now())
+        {
+            pending.writer_wait = WriterWaitCondition::Paced { bytes };
+            pending = self.wait_for_wakeup(pending, Some(timeout));
             pending.writer_wait = WriterWaitCondition::NotWaiting;
         }
     }

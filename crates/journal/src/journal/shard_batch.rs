@@ -42,6 +42,7 @@ pub struct ShardBatch<'a> {
     deferred_records: u64,
     /// The highest index passed to `wait_for`, or 0 if it was not called.
     awaited_index: u64,
+    is_of_slow_publisher: bool,
     payload_max: u64,
     pending: &'a Mutex<PendingAppends>,
     writer_wakeup: &'a Condvar,
@@ -65,6 +66,7 @@ impl<D: Disk> Journal<D> {
             awaited_records: 0,
             deferred_records: 0,
             awaited_index: 0,
+            is_of_slow_publisher: false,
             payload_max: self.options.record_bytes_max,
             pending: &self.pending,
             writer_wakeup: &self.writer_wakeup,
@@ -118,6 +120,11 @@ impl ShardBatch<'_> {
     /// Records that a caller waits for a record of this batch or an earlier one.
     pub fn wait_for(&mut self, index: u64) {
         self.awaited_index = self.awaited_index.max(index);
+    }
+
+    /// Lets the commit wait for the batches of other slow publishers, if there are many.
+    pub fn mark_slow_publisher(&mut self) {
+        self.is_of_slow_publisher = true;
     }
 
     /// Removes `count` references from a record.
@@ -195,8 +202,13 @@ impl ShardBatch<'_> {
 
         let mut pending = lock_mutex(self.pending);
         pending.append_staged(self.progress, first, staged);
+        let could_pace = pending.awaited_records == 0 || pending.may_pace;
         pending.awaited_records += self.awaited_records;
         let is_awaited = pending.mark_awaited(awaited_position, self.deferred_records);
+        if is_awaited || self.awaited_records > 0 {
+            pending.may_pace = could_pace && self.is_of_slow_publisher;
+            pending.slow_batch_count += u64::from(self.is_of_slow_publisher);
+        }
         self.segment_space.add_unwritten_bytes(staged.bytes);
         pending.end_batch(staged.bytes > 0 || is_awaited)
     }

@@ -184,3 +184,31 @@ fn another_append_to_the_shard_during_its_batch_fails_the_journal() {
     drop(batch);
     assert!(matches!(journal.step(), Err(StorageError::Encoder)));
 }
+
+#[test]
+fn a_commit_may_be_paced_only_while_all_its_waiters_are_slow() {
+    let journal = open();
+    let indexes = journal.marks(SHARD);
+    let append = |is_slow: bool| {
+        let mut batch = journal.shard_batch(SHARD, &indexes);
+        if is_slow {
+            batch.mark_slow_publisher();
+        }
+        batch.append(Class::Bulk, 0, filled(1, 8))
+    };
+    let may_pace = || lock_mutex(&journal.pending).allows_pacing(u64::MAX);
+    let interruptions: [&dyn Fn(u64); 3] = [
+        &|_| _ = append(false),
+        &|index| journal.shard_batch(SHARD, &indexes).wait_for(index),
+        &|_| journal.request_commit(),
+    ];
+    for interrupt in interruptions {
+        append(true);
+        let index = append(true);
+        assert!(may_pace());
+        interrupt(index);
+        append(true);
+        assert!(!may_pace());
+        journal.step().unwrap();
+    }
+}

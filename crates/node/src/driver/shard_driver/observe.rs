@@ -136,7 +136,9 @@ impl Batch<'_> {
             committed_index: committed,
             is_awaited: self.outbounds.awaited_index > committed,
         };
-        self.node.log.quota_policy.record_batch(quota, appended);
+        if self.node.log.quota_policy.record_batch(quota, appended) {
+            self.log.mark_slow_publisher();
+        }
     }
 
     /// Charges the batch's memory and journal use to its connection, and starts to measure the

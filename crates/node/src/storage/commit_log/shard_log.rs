@@ -127,6 +127,13 @@ impl<'a> ShardLog<'a> {
         }
     }
 
+    /// See [`ShardBatch::mark_slow_publisher`]. It has no effect in a cluster.
+    pub(crate) fn mark_slow_publisher(&self) {
+        if let Some(batch) = self.batch.borrow_mut().as_mut() {
+            batch.mark_slow_publisher();
+        }
+    }
+
     /// The bytes appended so far.
     pub(crate) fn appended_bytes(&self) -> u64 {
         self.handed_over_bytes.get()

@@ -44,6 +44,8 @@ struct Backlog {
     bytes: u64,
     /// Until when the client counts as a bulk publisher.
     bulk_until_ms: u64,
+    /// The time of the client's latest batch, or 0.
+    last_batch_ms: u64,
 }
 
 /// Consecutive facts of one client.
@@ -85,8 +87,9 @@ impl CommitQuotaPolicy {
         }
     }
 
-    /// Counts a batch, and decides whether its client must wait before the next.
-    pub(crate) fn record_batch(&self, quota: &CommitQuota, batch: AppendedBatch) {
+    /// Counts a batch, and decides whether its client must wait before the next. Returns whether the
+    /// client is a slow publisher, whose commit may wait for others.
+    pub(crate) fn record_batch(&self, quota: &CommitQuota, batch: AppendedBatch) -> bool {
         let now_ms = batch
             .appended_at
             .saturating_duration_since(self.created_at)
@@ -95,6 +98,7 @@ impl CommitQuotaPolicy {
         let mut backlog = quota.backlog.lock();
         let backlog = backlog.get_or_insert_default();
         backlog.add(batch);
+        let previous_ms = std::mem::replace(&mut backlog.last_batch_ms, now_ms);
 
         let shared_bytes = self.shared_bytes_max();
         if backlog.bytes < shared_bytes {
@@ -103,7 +107,7 @@ impl CommitQuotaPolicy {
                 self.quiet_until_ms
                     .store(now_ms + CLASSIFICATION_MS, Relaxed);
             }
-            return;
+            return previous_ms > 0 && now_ms >= previous_ms + SLOW_PAUSE_MS;
         }
 
         backlog.bulk_until_ms = now_ms + CLASSIFICATION_MS;
@@ -120,6 +124,7 @@ impl CommitQuotaPolicy {
         {
             quota.awaited_index.store(oldest.last_index, Relaxed);
         }
+        false
     }
 
     /// Returns the limit that applies while a quiet client is present. It grows with the cost of a
@@ -196,6 +201,8 @@ const BYTES_PER_MICROSECOND: u64 = 1000;
 const UNSHARED_LIMIT_FACTOR: u64 = 5;
 /// How long a client counts as quiet or as a bulk publisher after it last behaved like one.
 const CLASSIFICATION_MS: u64 = 2000;
+/// A publisher is slow if it has paused for this long, so that a delay of its commit is a small part of its time.
+const SLOW_PAUSE_MS: u64 = 100;
 /// The longest wait for a commit. It is shorter than the shortest heartbeat timeout, and than the
 /// delay of the alarm for a stalled disk.
 const WAIT_MAX: Duration = Duration::from_millis(250);

@@ -119,3 +119,13 @@ async fn a_wait_ends_with_the_commit_or_without_one() {
     bulk.publish(READ_BYTES);
     assert!(!bulk.turn.must_wait(), "it has its whole limit again");
 }
+
+#[test]
+fn a_publisher_is_slow_only_after_a_pause() {
+    let turns = CommitQuotaPolicy::new();
+    let Publisher { turn, mut last, .. } = Publisher::new(&turns, 1);
+    for (at_ms, is_slow) in [(500, false), (600, true), (699, false), (1699, true)] {
+        last.appended_at = turns.created_at + Duration::from_millis(at_ms);
+        assert_eq!(turns.record_batch(&turn, last), is_slow, "{at_ms}");
+    }
+}
