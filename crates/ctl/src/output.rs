@@ -194,9 +194,12 @@ impl Output {
                     " ",
                 )]
             }
-            Formatter::BorderedTable => admin::table(columns, rows.iter().map(cells).collect()),
-            Formatter::Kvp => admin::pairs(columns, rows.iter().map(cells).collect()),
-            Formatter::Long => admin::long(columns, rows.iter().map(cells).collect()),
+            Formatter::BorderedTable | Formatter::Kvp | Formatter::Long if rows.is_empty() => {
+                return self.print_info("No items");
+            }
+            Formatter::BorderedTable => admin::table(columns, rows),
+            Formatter::Kvp => admin::pairs(columns, rows),
+            Formatter::Long => admin::long(columns, rows),
             // All columns are aligned left.
             Formatter::PrettyTable => {
                 align_columns(&texts.collect::<Vec<_>>(), |_| true, PADDED_WIDTH_MAX)

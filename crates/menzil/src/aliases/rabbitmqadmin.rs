@@ -5,6 +5,10 @@
 
 mod defaults;
 
+use std::collections::VecDeque;
+
+const JOINABLE_SWITCHES: [&str; 4] = ["-s", "-k", "-q", "-R"];
+
 /// The options of both versions that take a value, each with its name in `menzil ctl`. That command
 /// does not get the first three.
 #[rustfmt::skip]
@@ -91,8 +95,16 @@ impl CommandLine {
                     .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
             })
         });
-        let mut words = words.into_iter();
-        while let Some(word) = words.next() {
+        let mut words = VecDeque::from(words);
+        while let Some(mut word) = words.pop_front() {
+            // Switches can be joined with the next option, as in `-qf tsv`.
+            if word.len() > 2
+                && JOINABLE_SWITCHES
+                    .iter()
+                    .any(|switch| word.starts_with(switch))
+            {
+                words.push_front(format!("-{}", word.split_off(2)));
+            }
             if word == "-" || !word.starts_with('-') {
                 line.command.push(word);
                 continue;
@@ -105,7 +117,7 @@ impl CommandLine {
             let mut value = || {
                 attached_value
                     .map(str::to_owned)
-                    .or_else(|| words.next())
+                    .or_else(|| words.pop_front())
                     .unwrap_or_default()
             };
             if name == "--password" && !is_version_1 && line.declares_user() {
@@ -352,6 +364,10 @@ mod tests {
             (
                 "declare user --password=a name=y password=b",
                 "--password=a --username=guest --formatter=bordered_table declare user name=y password=b",
+            ),
+            (
+                "-qRf tsv list queues",
+                "--formatter=tsv list queues --sort-reverse --silent",
             ),
             (
                 "--user=ada --pass a list queues",
