@@ -186,6 +186,16 @@ def test_only_a_directory_in_auth_unverified_may_have_any_certificate(node, slap
     assert not logs_in(broker, 320, user="bob", password="secret")
 
 
+def test_groups_are_searched_by_the_account_that_is_named_for_them(node, slapd):
+    def tags(setting):
+        broker = node(f'[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{setting}\n{RIGHTS}', auth_backends="ldap")
+        return ldap_directory.tags(broker.api(), "alice") or set()
+
+    assert "monitoring" in tags('group_bind_dn = "uid=bob,o=acme"\ngroup_bind_password = "secret"')
+    assert "monitoring" in tags('group_bind = "as_user"')
+    assert "monitoring" not in tags('group_bind = "anon"')
+
+
 def test_a_directory_login_continues_on_the_next_leader(slapd, tmp_path):
     settings = f'auth_backends = ["ldap", "internal"]\n[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{RIGHTS}'
     with configured_cluster(tmp_path, settings) as cluster, (scene := Scene(cluster)).cleanup:

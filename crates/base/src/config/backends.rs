@@ -172,6 +172,13 @@ pub struct LdapSettings {
     pub bind_password: Option<String>,
     /// File with that password, instead of `bind_password`.
     pub bind_password_file: Option<PathBuf>,
+    /// Who searches for groups if there is no `group_bind_dn`: `as_user` or `anon`. Default: whoever
+    /// searches for users.
+    pub group_bind: Option<String>,
+    /// DN for the searches for groups.
+    pub group_bind_dn: Option<String>,
+    /// The password of `group_bind_dn`.
+    pub group_bind_password: Option<String>,
     /// Search filter for a user's groups. Default `(member=${user_dn})`.
     pub group_filter: Option<String>,
     /// Base DN under which nested groups are searched. Without it, only direct members count.

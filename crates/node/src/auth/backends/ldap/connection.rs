@@ -66,6 +66,11 @@ impl Connection {
         }
     }
 
+    pub(super) async fn bind_anonymously(&mut self) -> Result<(), RequestError> {
+        self.ldap.simple_bind("", "").await?.success()?;
+        Ok(())
+    }
+
     /// The DN of the entry that matches, if there is exactly one.
     pub(super) async fn find_user(
         &mut self,

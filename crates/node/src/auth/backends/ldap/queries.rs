@@ -47,6 +47,18 @@ impl Queries {
             Some(_) => return Err("ldap.dn_lookup_bind must be \"as_user\" or \"anon\"".into()),
         };
 
+        if !matches!(
+            config.group_bind.as_deref(),
+            None | Some("as_user" | "anon")
+        ) {
+            return Err("ldap.group_bind must be \"as_user\" or \"anon\"".into());
+        }
+        if config.group_bind_dn.is_some() != config.group_bind_password.is_some() {
+            return Err(
+                "[ldap] needs both group_bind_dn and group_bind_password, or neither".into(),
+            );
+        }
+
         let queries = Self {
             settings: config.clone(),
             bind_passwords: bind_passwords(config)?,
@@ -77,6 +89,9 @@ impl Queries {
             Credential::Preauthenticated => self.find_user_dn(connection, user).await?,
         };
         let Some(dn) = dn else { return Ok(None) };
+        if !self.settings.groups.is_empty() {
+            self.bind_for_groups(connection, &dn, credential).await?;
+        }
         let members = self.collect_nested_groups(connection, user, dn).await?;
         let filter = pattern::group_filter(self.group_pattern(), user, &members);
         let mut scopes: Vec<&str> = self.settings.scopes.iter().map(String::as_str).collect();
@@ -194,6 +209,33 @@ impl Queries {
             }
         }
         Err("the server rejected ldap.bind_dn or its password".into())
+    }
+
+    async fn bind_for_groups(
+        &self,
+        connection: &mut Connection,
+        user_dn: &str,
+        credential: Credential<'_>,
+    ) -> Result<(), RequestError> {
+        let settings = &self.settings;
+        if let Some(dn) = &settings.group_bind_dn {
+            let password = Secret::new(settings.group_bind_password.as_deref().unwrap_or_default());
+            if !connection.bind(dn, &password).await? {
+                return Err("the server rejected ldap.group_bind_dn or its password".into());
+            }
+            return Ok(());
+        }
+        match (settings.group_bind.as_deref(), credential) {
+            (None, _) => Ok(()),
+            // Without `bind_dn`, the user's own bind still applies. A failed one is anonymous.
+            (Some("as_user"), Credential::Password(password)) => {
+                if settings.bind_dn.is_some() {
+                    connection.bind(user_dn, password).await?;
+                }
+                Ok(())
+            }
+            (Some(_), _) => connection.bind_anonymously().await,
+        }
     }
 
     fn dn_pattern(&self) -> &str {
