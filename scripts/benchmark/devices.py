@@ -140,7 +140,7 @@ def main() -> int:
             loads = {}
             for name, node in brokers(arguments.binary, arguments.before, not arguments.no_peer):
                 stack.callback(node.close)
-                getattr(node, "fresh", node.start)()
+                node.start()
                 loads[name] = parts[part](node, stack)
             rounds = [{name: load() for name, load in loads.items()} for _ in range(arguments.rounds)]
         for name in loads:

@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 
 pub use backends::{AuthHttpSettings, DownloadTls, LdapSettings, OAuth2Settings};
 pub use declaration::is_reloadable;
-pub use foreign::{Notice, enabled_plugins_path, mosquitto_persistence_file, rabbitmq_data_dir};
+pub use foreign::{Notice, RabbitMqVariables, enabled_plugins_path, mosquitto_persistence_file};
 pub use ingest::{IngestOverflow, IngestRule};
 pub use ingest_field::IngestField;
 pub use layers::{ConfigError, FileKind, Flag, Sources, edit_distance, load, load_with_notices};

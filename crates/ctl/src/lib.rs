@@ -104,7 +104,17 @@ pub struct Arguments {
     rabbitmq_version: Option<&'static str>,
 }
 
+/// The file in a data directory that names its owner, such as `node rabbit`.
+#[doc(hidden)]
+pub const CLAIM_FILE: &str = ".owner";
+
 impl Arguments {
+    /// Returns the value of `--node`.
+    #[doc(hidden)]
+    pub fn node(&self) -> Option<&str> {
+        self.node.as_deref()
+    }
+
     /// Makes the commands imitate a RabbitMQ tool, for a program that is invoked under such a
     /// tool's name. The `version` command then prints `version` without contacting a server, and
     /// `server_version` prints the RabbitMQ release with which the server is compatible.

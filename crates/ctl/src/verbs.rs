@@ -234,6 +234,8 @@ impl Context {
         let connected = value_text(field(&status, "node"));
         let fix = if names_other_member(&status, &connected, wanted) {
             "select that member with --url or --data-dir"
+        } else if self.names_other_local_node(&connected, wanted) {
+            "start that node, or set the variables with which it was started"
         } else if self.names_connected_host(&connected, wanted) {
             return Ok(());
         } else {
@@ -242,6 +244,18 @@ impl Context {
         Err(Exit::Unavailable.with_message(format!(
             "connected to node {connected:?}, not {wanted:?}; {fix}"
         )))
+    }
+
+    /// Whether `rabbitmq-server` has started the connected server under another name than `wanted`.
+    fn names_other_local_node(&self, connected: &str, wanted: &str) -> bool {
+        let name = |node: &str| node.split('@').next().unwrap_or_default().to_owned();
+        let folder = self.client.folder();
+        let claim =
+            folder.and_then(|folder| std::fs::read_to_string(folder.join(crate::CLAIM_FILE)).ok());
+        let owner = claim
+            .as_deref()
+            .and_then(|claim| claim.strip_prefix("node "));
+        owner.is_some_and(|owner| name(wanted) != owner && name(wanted) != name(connected))
     }
 
     /// Whether the node name `wanted` refers to the host of the node `connected`.

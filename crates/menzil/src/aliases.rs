@@ -1,9 +1,11 @@
 //! Imitates a RabbitMQ or mosquitto program when Menzil is started through a link with its name.
 
+mod claim;
 mod daemon;
 mod launcher;
 mod mosquitto;
 mod plugins;
+pub(crate) mod rabbitmq_server;
 mod rabbitmqadmin;
 
 use std::ffi::OsString;
@@ -15,8 +17,7 @@ use menzil_ctl::Exit;
 
 pub(crate) use launcher::Launcher;
 
-use crate::cli::ServerArguments;
-use crate::{Failure, ctl, print, server};
+use crate::{Failure, ctl, print};
 
 /// Runs the imitation that the executable's name selects. Returns `None` if the name is no alias.
 pub(crate) fn run() -> Option<Result<(), Failure>> {
@@ -32,21 +33,10 @@ pub(crate) fn run() -> Option<Result<(), Failure>> {
         | "rabbitmq-upgrade" => rabbitmqctl(name, words),
         "rabbitmqadmin" => rabbitmqadmin(name, &words),
         "rabbitmq-plugins" => plugins::run(&parse_tool(name, words)),
-        "rabbitmq-server" => rabbitmq_server(name, words),
+        "rabbitmq-server" => rabbitmq_server::run(name, words),
         "mosquitto" => mosquitto::run(),
         _ => return None,
     })
-}
-
-/// Returns the data directory that RabbitMQ's variables select for `rabbitmq-server`.
-pub(crate) fn rabbitmq_data_dir() -> Option<std::path::PathBuf> {
-    menzil_base::config::rabbitmq_data_dir(&server_sources().ok()?.environment)
-}
-
-/// Returns the sources of the settings of `rabbitmq-server`.
-fn server_sources() -> Result<menzil_server::config::Sources, Failure> {
-    let sources = server::setting_sources(&ServerArguments::default())?;
-    Ok(Launcher::rabbitmq_server().with_defaults(sources))
 }
 
 /// Manage a running Menzil server with the commands of RabbitMQ's tools
@@ -81,6 +71,7 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
     let first_argument_index = 0;
     ctl::translate_help(&mut words, first_argument_index);
     let Rabbitmqctl { arguments } = parse_tool(name, words);
+    rabbitmq_server::select_node(arguments.node());
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }
 
@@ -107,34 +98,4 @@ fn parse_tool<T: Parser>(name: &str, words: Vec<OsString>) -> T {
         let _ = error.print();
         std::process::exit(Exit::Usage as i32)
     })
-}
-
-/// Run the Menzil broker with RabbitMQ's configuration files
-#[derive(Parser)]
-struct RabbitmqServer {
-    /// Run in the background; also written -detached
-    #[arg(long)]
-    detached: bool,
-    #[command(flatten)]
-    server: ServerArguments,
-}
-
-fn rabbitmq_server(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
-    let normalize_flag = |word: OsString| {
-        if word == "-detached" {
-            "--detached".into()
-        } else {
-            word
-        }
-    };
-    let words = [name.into()]
-        .into_iter()
-        .chain(words.into_iter().map(normalize_flag));
-    let arguments = RabbitmqServer::parse_from(words);
-    if arguments.detached && !arguments.server.print_config && !daemon::is_child() {
-        let log_directory =
-            std::env::var_os("RABBITMQ_LOG_BASE").unwrap_or_else(|| "/var/log/rabbitmq".into());
-        return daemon::start(Path::new(&log_directory));
-    }
-    server::run(&arguments.server, &Launcher::rabbitmq_server())
 }

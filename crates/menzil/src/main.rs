@@ -58,7 +58,7 @@ impl Failure {
 
 fn main() -> ExitCode {
     menzil_ctl::set_settings_reader(server::configured_data_dir);
-    menzil_ctl::set_env_file_reader(aliases::rabbitmq_data_dir);
+    menzil_ctl::set_env_file_reader(aliases::rabbitmq_server::data_dir);
     if let Some(result) = aliases::run() {
         return exit_code(result);
     }

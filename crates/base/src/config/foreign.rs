@@ -14,7 +14,7 @@ use toml::Table;
 
 pub(super) use entry::read;
 pub use mosquitto::mosquitto_persistence_file;
-pub use rabbitmq::{enabled_plugins_path, rabbitmq_data_dir};
+pub use rabbitmq::{RabbitMqVariables, enabled_plugins_path};
 pub use translation::Notice;
 pub(super) use translation::Translation;
 

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use menzil_base::config::RabbitMqVariables;
 use menzil_server::config::Sources;
 use menzil_server::log;
 
@@ -32,11 +33,16 @@ impl Launcher {
 
     pub(super) fn rabbitmq_server() -> Self {
         let config_file = "/etc/rabbitmq/rabbitmq.conf".to_owned();
-        let pid_file = std::env::var_os("RABBITMQ_PID_FILE").filter(|path| !path.is_empty());
         let version = env!("CARGO_PKG_VERSION");
         Self {
-            default_variables: vec![("RABBITMQ_CONFIG_FILE", config_file)],
-            pid_file: pid_file.map(PathBuf::from),
+            default_variables: vec![
+                ("RABBITMQ_CONFIG_FILE", config_file),
+                (
+                    RabbitMqVariables::PACKAGE_VARIABLE,
+                    "/var/lib/rabbitmq".to_owned(),
+                ),
+            ],
+            pid_file: None,
             ready_line: Some(format!("Server startup complete; Menzil {version}")),
         }
     }

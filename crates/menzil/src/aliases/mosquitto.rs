@@ -58,11 +58,8 @@ pub(super) fn run() -> Result<(), Failure> {
         let reason = match data_dir::choose(file, &server_arguments) {
             Choice::Usual => return server::run(&server_arguments, &launcher),
             Choice::Other(directory) => {
-                let directory = directory.display().to_string();
-                warn(&format!(
-                    "another configuration file has the usual data directory, so the data is in {directory}"
-                ));
-                launcher.default_variables = vec![("MENZIL_DATA_DIR", directory)];
+                launcher.default_variables =
+                    vec![("MENZIL_DATA_DIR", directory.display().to_string())];
                 return server::run(&server_arguments, &launcher);
             }
             Choice::Temporary { reason } => reason,

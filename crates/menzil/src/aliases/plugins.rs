@@ -44,6 +44,9 @@ pub(super) struct Arguments {
     /// Only edit the file, and leave a running server unchanged
     #[arg(long, global = true)]
     offline: bool,
+    /// The local node to reload
+    #[arg(long, short, global = true, value_name = "NAME")]
+    node: Option<String>,
     #[command(flatten)]
     _ignored: Ignored,
 }
@@ -53,8 +56,6 @@ pub(super) struct Arguments {
 struct Ignored {
     #[arg(long, global = true, hide = true)]
     online: bool,
-    #[arg(long, short, global = true, hide = true)]
-    node: Option<String>,
     #[arg(long, short, global = true, hide = true)]
     timeout: Option<String>,
     #[arg(long, short, global = true, hide = true)]
@@ -116,6 +117,7 @@ struct List {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    super::rabbitmq_server::select_node(arguments.node.as_deref());
     let before = EnabledPlugins::read(arguments.enabled_plugins_file.as_deref())?;
     let mut names = before.names_before_change();
     match &arguments.verb {

@@ -317,9 +317,25 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
         assert second.listeners["data"] == f"{sh.folder}/db/menzil-b.db"
     with server("copy.conf", "a.db") as copy:
         assert copy.listeners["data"] == first.listeners["data"]
-    (sh.folder / "copy.conf").unlink()
-    with server("b.conf", "b.db") as again:
+    for name in "a.conf", "copy.conf":
+        (sh.folder / name).unlink()
+    with server("b.conf", "b.db") as again, server("c.conf", "old/a.db") as third:
         assert again.listeners["data"] == second.listeners["data"]
+        assert third.listeners["data"] == f"{sh.folder}/db/menzil-old%2Fa.db"
+
+
+def test_each_node_name_has_its_own_data_and_commands(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    only_amqp(sh)
+    (sh.folder / "rabbitmq-env.conf").write_text(f"MNESIA_BASE={sh.folder}/m\nPID_FILE={sh.folder}/pid\n")
+    with sh.server("rabbitmq-server", "Server startup complete") as rabbit:
+        assert (sh.folder / "pid").read_text() == str(rabbit.pid)
+        assert "start that node" in sh("rabbitmqctl -n hare stop", 69)
+        with sh.server("env RABBITMQ_NODENAME=hare rabbitmq-server", "Server startup complete") as hare:
+            assert hare.listeners["data"] == f"{sh.folder}/m/menzil-hare"
+            sh("rabbitmqctl -n hare add_vhost of-hare")
+            assert "of-hare" in sh("env RABBITMQ_NODENAME=hare rabbitmqctl list_vhosts")
+            assert "of-hare" not in sh("rabbitmqctl list_vhosts") + sh("rabbitmqctl -n rabbit@localhost list_vhosts")
 
 
 @pytest.mark.parametrize("script", [

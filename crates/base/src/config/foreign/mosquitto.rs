@@ -148,8 +148,17 @@ pub fn mosquitto_persistence_file(path: &Path) -> Result<Option<String>, ConfigE
     let is_on = file.global.take_boolean("persistence")?;
     let has_old_key = file.global.take_boolean("retained_persistence")?;
     let entry = file.global.get("persistence_file");
-    let name = entry.and_then(|entry| entry.value.rsplit('/').next());
+    let name = entry.map(|entry| entry.value.as_str());
     let has_persistence = [is_on, has_old_key].contains(&Some(true));
+    // The data directory is beside an absolute path, so only its last part tells it from others.
+    let name = match name {
+        Some(name)
+            if name.starts_with('/') && file.global.get("persistence_location").is_none() =>
+        {
+            name.rsplit('/').next()
+        }
+        name => name.map(|name| name.trim_start_matches("./")),
+    };
     Ok(has_persistence.then(|| name.unwrap_or("mosquitto.db").to_owned()))
 }
 

@@ -127,8 +127,6 @@ const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
 
 const CONFIG_DIRECTORY: &str = "/etc/rabbitmq";
 const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq.conf";
-/// The directory in which RabbitMQ's packages store their data.
-const PACKAGE_DIRECTORY: &str = "/var/lib/rabbitmq";
 
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
 /// `rabbitmq-env.conf` can replace the default path.
@@ -178,26 +176,37 @@ fn plugins_path(config: &Path, environment: Environment<'_>) -> PathBuf {
 
 /// Returns the `enabled_plugins` file that a server with this environment reads.
 pub fn enabled_plugins_path(environment: &[(String, String)]) -> Result<PathBuf, ConfigError> {
-    with_server_variables(environment, plugins_path)
+    let RabbitMqVariables { config, variables } = RabbitMqVariables::read(environment)?;
+    Ok(plugins_path(&config, Environment(&variables)))
 }
 
-/// Returns the data directory that RabbitMQ's variables select for a server with this environment.
-pub fn rabbitmq_data_dir(environment: &[(String, String)]) -> Option<PathBuf> {
-    with_server_variables(environment, |config, variables| {
-        variables::data_dir(variables).or_else(|| package_data_dir(config, variables))
-    })
-    .ok()?
+/// The environment of `rabbitmq-server`, with the variables of its `rabbitmq-env.conf`.
+#[doc(hidden)]
+pub struct RabbitMqVariables {
+    config: PathBuf,
+    variables: Vec<(String, String)>,
 }
 
-/// Calls `read` with the path of `rabbitmq.conf`, and the variables including those of its script.
-fn with_server_variables<T>(
-    environment: &[(String, String)],
-    read: impl FnOnce(&Path, Environment<'_>) -> T,
-) -> Result<T, ConfigError> {
-    let environment = Environment(environment);
-    let config = config_file(environment)?.unwrap_or_else(|| DEFAULT_FILE.into());
-    let variables = env_file::with_env_file(&config, environment)?;
-    Ok(read(&config, Environment(&variables)))
+impl RabbitMqVariables {
+    /// `rabbitmq-server` sets this to the directory in which RabbitMQ's packages store their data.
+    pub const PACKAGE_VARIABLE: &str = "_MENZIL_RABBITMQ_HOME";
+
+    pub fn read(environment: &[(String, String)]) -> Result<Self, ConfigError> {
+        let environment = Environment(environment);
+        let config = config_file(environment)?.unwrap_or_else(|| DEFAULT_FILE.into());
+        let variables = env_file::with_env_file(&config, environment)?;
+        Ok(Self { config, variables })
+    }
+
+    pub fn get(&self, name: &str) -> Option<&str> {
+        Environment(&self.variables).get(name)
+    }
+
+    /// Returns the data directory that the variables select.
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        let environment = Environment(&self.variables);
+        variables::data_dir(environment).or_else(|| package_data_dir(environment))
+    }
 }
 
 fn named_config_file(environment: Environment<'_>) -> Option<PathBuf> {
@@ -251,7 +260,7 @@ pub(in crate::config) fn translate(
     // The file may keep MQTT off, or on loopback, although the management port is public.
     out.set_derived("http_mqtt_always", false);
 
-    out.default_data_dir = package_data_dir(path, environment);
+    out.default_data_dir = package_data_dir(environment);
 
     let plugins_file = plugins_path(path, environment);
     let mut enabled = plugins::read(&plugins_file)?;
@@ -283,23 +292,14 @@ pub(in crate::config) fn translate(
     Ok(out)
 }
 
-/// The data of the machine's own broker must not depend on the directory in which it is started.
-fn package_data_dir(config: &Path, environment: Environment<'_>) -> Option<PathBuf> {
-    // As in RabbitMQ, each node name has its own directory.
-    let node = environment
-        .get("RABBITMQ_NODENAME")
-        .and_then(|name| name.split('@').next());
-    let name = match node {
-        Some(node) if node != "rabbit" && !node.contains('/') => format!("menzil-{node}"),
-        Some(_) | None => "menzil".to_owned(),
-    };
-    let directory = Path::new(PACKAGE_DIRECTORY).join(name);
+/// Returns the data directory under RabbitMQ's default for `MNESIA_BASE`, if that is writable.
+fn package_data_dir(environment: Environment<'_>) -> Option<PathBuf> {
+    let home = Path::new(environment.get(RabbitMqVariables::PACKAGE_VARIABLE)?);
+    let base = home.join("mnesia");
+    let is_writable = |path: &Path| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
     // The image has a default of its own, which is on a volume.
-    let stands_in = environment.get("RABBITMQ_CONFIG_FILE").is_some()
-        && environment.get("MENZIL_DEFAULTS").is_none();
-    let is_own_broker = config.starts_with(CONFIG_DIRECTORY) || directory.exists();
-    let is_writable = rustix::fs::access(PACKAGE_DIRECTORY, rustix::fs::Access::WRITE_OK).is_ok();
-    (stands_in && is_own_broker && is_writable).then_some(directory)
+    let is_image = environment.get("MENZIL_DEFAULTS").is_some();
+    (!is_image && (is_writable(&base) || is_writable(home))).then(|| base.join("menzil"))
 }
 
 /// Translates all entries, and reports those that have no setting.

@@ -380,14 +380,15 @@ fn ldap_queries_stop_the_start_only_if_they_restrict_access() {
         settings.ldap.groups["cn=b"],
         ["configure:*/*", "write:*/*", "read:*/*"]
     );
-    for query in [
-        r#"{in_group, "cn=a", "uniqueMember"}"#,
-        "{'or', []}",
-        "{constant, false}",
-    ] {
+    for query in [r#"{in_group, "cn=a", "uniqueMember"}"#, "{'or', []}"] {
         let restriction = format!("{{vhost_access_query, {query}}}");
         assert!(with("auth_backends.1 = ldap", &restriction).is_err());
     }
+
+    let nobody = "{vhost_access_query, {constant, false}}, {other_bind, {\"cn=s\", \"pw\"}}";
+    let (settings, _) = with("auth_backends.1 = ldap", nobody).unwrap();
+    assert!(settings.ldap.scopes.is_empty() && settings.ldap.groups.is_empty());
+    assert_eq!(settings.ldap.group_bind_dn.as_deref(), Some("cn=s"));
 
     let restriction = r#"{vhost_access_query, {in_group, "cn=${vhost}"}}"#.to_owned();
     assert!(with("auth_backends.1 = ldap", &restriction).is_err());
@@ -603,4 +604,21 @@ fn verify_none_applies_only_to_its_own_backend() {
     let (settings, notices) = load(&[("rabbitmq.conf", conf)], "").unwrap();
     assert_eq!(settings.auth_unverified, ["ldap"]);
     assert!(notices.concat().contains("accepts any certificate"));
+}
+
+#[test]
+fn rabbitmq_env_conf_has_the_same_effect_with_and_without_a_shell() {
+    let plain = "export MQ_PASS=secret\nRABBITMQ_NODE_PORT=5673\nRABBITMQ_MNESIA_BASE=/file";
+    for script in [plain.to_owned(), format!("{plain}\nOTHER=$HOME")] {
+        let files = [
+            ("rabbitmq.conf", "default_pass = $(MQ_PASS)"),
+            ("rabbitmq-env.conf", &script),
+        ];
+        let variables = "RABBITMQ_CONFIG_FILE=DIR/rabbitmq.conf\nRABBITMQ_NODE_PORT=1\nRABBITMQ_MNESIA_BASE=/srv";
+        assert_settings(
+            &files,
+            variables,
+            "default_pass = 'secret'\namqp = '*:5673'\ndata_dir = '/srv/menzil'",
+        );
+    }
 }

@@ -1,25 +1,24 @@
 //! Chooses the data directory of the command `mosquitto`.
 //!
-//! Without `persistence true`, mosquitto stores nothing, so it starts anywhere and beside any other
-//! instance. Menzil stores its data even then, if it can. A file in the data directory names the
-//! configuration file that has *claimed* it, so that two brokers do not get each other's messages.
+//! With persistence, the data belongs to the `persistence_file`. Without it, mosquitto stores nothing, so
+//! it starts anywhere and beside any other instance. Menzil stores its data even then, if it can, and
+//! that data belongs to the configuration file.
 
-use std::ffi::OsString;
-use std::fs::{DirBuilder, Permissions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::fs::Permissions;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use menzil_base::config;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::TempDir;
 
+use crate::aliases::claim::{Owner, PRIVATE_MODE};
 use crate::cli::ServerArguments;
 use crate::{Failure, server};
 
-const CLAIM_NAME: &str = ".mosquitto-conf";
-const PRIVATE_MODE: u32 = 0o700;
+/// The kind of owner for a broker without persistence.
+const CONFIGURATION: &str = "configuration";
 /// How long another server in the same data directory may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,46 +38,37 @@ pub(super) fn choose(file: &Path, arguments: &ServerArguments) -> Choice {
     if !is_chosen
         && !arguments.print_config
         && file.is_file()
-        && let Ok(file) = std::path::absolute(file)
+        && let Ok(file) = file.canonicalize()
         && let Ok(persistence_file) = config::mosquitto_persistence_file(&file)
         && let Ok(sources) = server::setting_sources(arguments)
         && let Ok(settings) = config::load(&sources)
     {
+        let own_file = Owner::new(CONFIGURATION, &file.to_string_lossy());
         return match persistence_file {
-            Some(name) => choose_with_persistence(&settings.data_dir, &file, &name),
-            None => reason_for_temporary(&settings.data_dir, &file)
+            // A file that turns persistence on keeps its data.
+            Some(name) => Owner::new("persistence_file", &name)
+                .claim_or_move_aside(&settings.data_dir, |owner| *owner == own_file)
+                .map_or(Choice::Usual, Choice::Other),
+            None => reason_for_temporary(&settings.data_dir, &own_file)
                 .map_or(Choice::Usual, |reason| Choice::Temporary { reason }),
         };
     }
     Choice::Usual
 }
 
-/// As in mosquitto, two files share their data only if they have the same `persistence_file`.
-fn choose_with_persistence(directory: &Path, file: &Path, name: &str) -> Choice {
-    let mut own = directory.as_os_str().to_owned();
-    own.push(format!("-{name}"));
-    let own = PathBuf::from(own);
-    // An owner that cannot be read may be this file's predecessor.
-    let shares_data = |owner: &Path| match config::mosquitto_persistence_file(owner) {
-        Ok(other) => other.as_deref() == Some(name),
-        Err(_) => true,
-    };
-    if own.exists() || matches!(claim(directory, file, shares_data), Ok(Some(_))) {
-        Choice::Other(own)
-    } else {
-        Choice::Usual
-    }
-}
-
-fn reason_for_temporary(directory: &Path, file: &Path) -> Option<String> {
+fn reason_for_temporary(directory: &Path, own_file: &Owner) -> Option<String> {
     let name = directory.display();
-    match claim(directory, file, |_| false) {
-        Ok(Some(other)) => Some(format!(
-            "the data directory {name} belongs to {}",
-            other.display()
-        )),
+    // A file that no longer exists may be this one under an earlier name.
+    let is_gone = |owner: &Owner| {
+        let file = owner.name_as(CONFIGURATION);
+        file.is_some_and(|file| !Path::new(file).exists())
+    };
+    match own_file.claim(directory, is_gone) {
+        Ok(owner) if owner != *own_file => {
+            Some(format!("the data directory {name} belongs to the {owner}"))
+        }
         // A server that is starting or stopping does not answer. It may be this one's predecessor.
-        Ok(None) => {
+        Ok(_) => {
             let client = menzil_ctl::client_for_data_dir(directory, ANSWER_TIMEOUT);
             let is_in_use = client.get(&["whoami"]).is_ok();
             is_in_use.then(|| format!("another server uses the data directory {name}"))
@@ -91,38 +81,6 @@ fn reason_for_temporary(directory: &Path, file: &Path) -> Option<String> {
         )
         .then(|| format!("the data directory {name} is not writable")),
     }
-}
-
-/// Returns the other file that keeps its claim, if there is one. A file that no longer exists loses its
-/// claim, and so does one for which `takes_over` is true.
-fn claim(
-    directory: &Path,
-    file: &Path,
-    takes_over: impl FnOnce(&Path) -> bool,
-) -> io::Result<Option<PathBuf>> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(PRIVATE_MODE)
-        .create(directory)?;
-    let path = directory.join(CLAIM_NAME);
-    let mut own_claim = NamedTempFile::new_in(directory)?;
-    own_claim.write_all(file.as_os_str().as_encoded_bytes())?;
-    let own_claim = match own_claim.persist_noclobber(&path) {
-        Ok(_) => return Ok(None),
-        Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => failure.file,
-        Err(failure) => return Err(failure.error),
-    };
-    let owner = PathBuf::from(OsString::from_vec(std::fs::read(&path)?));
-    if let Ok(owner) = owner.canonicalize() {
-        if owner == file.canonicalize()? {
-            return Ok(None);
-        }
-        if !takes_over(&owner) {
-            return Ok(Some(owner));
-        }
-    }
-    own_claim.persist(&path)?;
-    Ok(None)
 }
 
 pub(super) fn temporary() -> Result<TempDir, Failure> {

@@ -13,7 +13,7 @@ use menzil_server::config::{self, Address, Settings};
 
 use super::{failure, supported_plugins, warn};
 use crate::Failure;
-use crate::aliases::server_sources;
+use crate::aliases::rabbitmq_server;
 
 const PATH_VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 
@@ -54,8 +54,10 @@ impl EnabledPlugins {
     pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let path = match path {
             Some(path) => path.to_owned(),
-            None => menzil_base::config::enabled_plugins_path(&server_sources()?.environment)
-                .map_err(|error| failure(Exit::Data, error.to_string()))?,
+            None => {
+                menzil_base::config::enabled_plugins_path(&rabbitmq_server::sources()?.environment)
+                    .map_err(|error| failure(Exit::Data, error.to_string()))?
+            }
         };
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
         // `MENZIL_DEFAULTS` is set in Menzil's container image. The image has no plugins file, but
@@ -187,7 +189,7 @@ impl EnabledPlugins {
 /// Loading the settings can fail, for example while an image is built before its secrets exist. The
 /// result is then empty if the file exists, and otherwise has the default listeners.
 fn plugins_with_listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
-    let settings = server_sources().ok().and_then(|mut sources| {
+    let settings = rabbitmq_server::sources().ok().and_then(|mut sources| {
         sources
             .environment
             .retain(|(name, _)| name != PATH_VARIABLE);

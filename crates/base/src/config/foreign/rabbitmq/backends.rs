@@ -27,6 +27,9 @@ const TEXT_KEYS: &[(&str, &str)] = &[
     ("auth_ldap.dn_lookup_bind", "ldap.dn_lookup_bind"),
     ("auth_ldap.dn_lookup_bind.user_dn", "ldap.bind_dn"),
     ("auth_ldap.dn_lookup_bind.password", "ldap.bind_password"),
+    ("auth_ldap.other_bind", "ldap.group_bind"),
+    ("auth_ldap.other_bind.user_dn", "ldap.group_bind_dn"),
+    ("auth_ldap.other_bind.password", "ldap.group_bind_password"),
     ("auth_ldap.ssl_options.password", "ldap.key_password"),
 ];
 
@@ -97,9 +100,14 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             continue;
         }
         if backend == "ldap" && !order.iter().any(|names| names.ends_with(backend)) {
-            for prefix in ["auth_ldap.queries", "auth_ldap.vhost_groups"] {
+            for prefix in [
+                "auth_ldap.queries",
+                "auth_ldap.vhost_groups",
+                "auth_ldap.tag_groups",
+                "auth_ldap.tag_queries",
+            ] {
                 for (_, entry) in entries.take_with_prefix(prefix) {
-                    out.report_ignored(&entry, "another backend provides the permissions");
+                    out.report_ignored(&entry, "another backend provides the permissions and tags");
                 }
             }
         }
@@ -280,10 +288,13 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
     // The setting applies to all providers, so it cannot stand for the key of one among several.
     if providers.is_empty() {
-        for key in [
+        // Of these synonyms, the first applies. The last is that of Erlang terms.
+        let keys = [
             "auth_oauth2.https.verify",
             "auth_oauth2.https.peer_verification",
-        ] {
+            "auth_oauth2.peer_verification",
+        ];
+        if let Some(key) = keys.into_iter().find(|key| entries.get(key).is_some()) {
             translate_verification(key, "oauth2", entries, out);
         }
     }

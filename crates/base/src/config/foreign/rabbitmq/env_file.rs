@@ -1,9 +1,10 @@
 //! Reads `rabbitmq-env.conf`, a shell script that sets RabbitMQ's variables.
 //!
-//! Plain assignments are parsed here. Any other script is run by `/bin/sh`, as in RabbitMQ, but only if
-//! Menzil stands in for RabbitMQ and no other user except root can have written the script.
+//! Plain assignments are parsed here. Any other script is run by `/bin/sh`, as in RabbitMQ, if Menzil
+//! stands in for RabbitMQ. Root does not run a script that others can change, but lets its owner do so.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -14,6 +15,7 @@ use crate::config::ConfigError;
 use crate::text_file::Text;
 
 const SHELL: &str = "/bin/sh";
+const NOBODY: u32 = 65_534;
 
 type Variables = Vec<(String, String)>;
 
@@ -35,15 +37,30 @@ pub(super) fn with_env_file(
     };
     let text = Text::decode(&bytes);
     let lines = content_lines(&path, &text, Comments::AlsoAfterValue)?;
-    if lines.iter().any(|(_, line)| needs_shell(line))
+    let assigned = if lines.iter().any(|(_, line)| needs_shell(line))
         && environment.get("RABBITMQ_CONFIG_FILE").is_some()
-        && may_run(&path)
+        && Path::new(SHELL).exists()
     {
-        return run(&path, environment);
-    }
-    let mut variables = parse(lines)?;
+        run(&path, environment)?
+    } else {
+        parse(lines)?
+    };
+    Ok(merge(assigned, environment))
+}
+
+/// As in RabbitMQ, a name without the prefix is a default for the name with it, and the file overrides the
+/// environment otherwise. The environment still selects the data directory, as in earlier releases.
+fn merge(mut assigned: Variables, environment: Environment<'_>) -> Variables {
+    let mut variables: Variables = assigned
+        .iter()
+        .map(|(name, value)| (with_prefix(name), value.clone()))
+        .collect();
     variables.extend_from_slice(environment.0);
-    Ok(variables)
+    assigned.retain(|(name, _)| {
+        !name.starts_with("RABBITMQ_MNESIA_") || environment.get(name).is_none()
+    });
+    variables.extend(assigned);
+    variables
 }
 
 fn needs_shell(line: &str) -> bool {
@@ -56,7 +73,7 @@ fn needs_shell(line: &str) -> bool {
         .skip(1);
     let has_second_assignment =
         later_words.any(|word| word.split_once('=').is_some_and(|(name, _)| is_name(name)));
-    is_command || has_second_assignment || line.contains(['$', '`', ';'])
+    is_command || has_second_assignment || line.contains(['$', '`', ';']) || line.contains("=~")
 }
 
 fn is_name(text: &str) -> bool {
@@ -66,22 +83,31 @@ fn is_name(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn may_run(path: &Path) -> bool {
+/// Returns the command for a shell that has no more rights than those who can change the script.
+fn shell_for(script: &Path) -> Command {
     const WRITABLE_BY_OTHERS: u32 = 0o002;
-    let owners = [0, rustix::process::geteuid().as_raw()];
-    Path::new(SHELL).exists()
-        && path.metadata().is_ok_and(|file| {
-            file.is_file() && owners.contains(&file.uid()) && file.mode() & WRITABLE_BY_OTHERS == 0
-        })
+    let mut shell = Command::new(SHELL);
+    if rustix::process::geteuid().is_root()
+        && let Ok(file) = script.metadata()
+    {
+        if file.uid() != 0 {
+            shell
+                .uid(file.uid())
+                .gid(if file.gid() == 0 { NOBODY } else { file.gid() });
+        } else if file.mode() & WRITABLE_BY_OTHERS != 0 {
+            shell.uid(NOBODY).gid(NOBODY);
+        }
+    }
+    shell
 }
 
-/// Runs the script. As in RabbitMQ, a name without the prefix is a default for the name with it.
+/// Runs the script, and returns the variables that it has changed.
 fn run(path: &Path, environment: Environment<'_>) -> Result<Variables, ConfigError> {
     let error = |reason: &str| ConfigError {
         place: path.display().to_string(),
         what: format!("cannot run this file with {SHELL}: {}", reason.trim()),
     };
-    let output = Command::new(SHELL)
+    let output = shell_for(path)
         .args(["-c", r#"set -a; . "$0" >&2; exec /usr/bin/env -0"#])
         .arg(Path::new(".").join(path))
         .env_clear()
@@ -94,25 +120,12 @@ fn run(path: &Path, environment: Environment<'_>) -> Result<Variables, ConfigErr
     }
 
     let listing = String::from_utf8_lossy(&output.stdout);
-    let mut variables = Vec::new();
-    let mut overrides = Vec::new();
-    for assignment in listing.split('\0') {
-        let Some((name, value)) = assignment.split_once('=') else {
-            continue;
-        };
-        if environment.get(name).unwrap_or_default() == value {
-            continue;
-        }
-        let variable = (with_prefix(name), value.to_owned());
-        if name.starts_with(PREFIX) {
-            overrides.push(variable);
-        } else {
-            variables.push(variable);
-        }
-    }
-    variables.extend_from_slice(environment.0);
-    variables.extend(overrides);
-    Ok(variables)
+    let changed = listing
+        .split('\0')
+        .filter_map(|assignment| assignment.split_once('='))
+        .filter(|(name, value)| environment.get(name).unwrap_or_default() != *value)
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    Ok(changed.collect())
 }
 
 fn with_prefix(name: &str) -> String {
@@ -128,6 +141,7 @@ fn parse(lines: Vec<(String, &str)>) -> Result<Variables, ConfigError> {
         let Some((name, value)) = line.split_once('=').filter(|(name, _)| is_name(name)) else {
             continue;
         };
+        let full_name = name.to_owned();
         let name = name.strip_prefix(PREFIX).unwrap_or(name);
         let Some(value) = shell_value(value, lines.by_ref().map(|(_, line)| line)) else {
             let what = format!("{name}: close the quotation mark");
@@ -139,7 +153,7 @@ fn parse(lines: Vec<(String, &str)>) -> Result<Variables, ConfigError> {
                 format!("{name}: Menzil does not run this file in a shell here: write the value");
             return Err(ConfigError { place, what });
         }
-        variables.push((with_prefix(name), value));
+        variables.push((full_name, value));
     }
     Ok(variables)
 }

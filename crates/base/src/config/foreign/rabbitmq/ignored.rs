@@ -94,7 +94,7 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["depth"], "no listener verifies clients with it"),
     (&["cacertfile"], "the listener is off"),
     (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
-     "the listener is off; a backend's certificate and host name are verified unless auth_unverified names it"),
+     "no listener uses it, and a backend's server is verified unless auth_unverified names that backend"),
     (&["certfile", "keyfile", "password", "versions", "ciphers", "crl_check", "crl_sources"],
      "no listener uses it; connections to backends use TLS 1.2 or 1.3"),
     (&["client_renegotiation", "secure_renegotiate", "honor_cipher_order", "honor_ecc_order",
@@ -106,7 +106,7 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
        "connection_pool_size"],
      "Menzil manages these connections by itself"),
     (&["log"], "Menzil writes one log with one level"),
-    (&["other_bind", "group_lookup_base"], "it is used only by queries, which Menzil does not run"),
+    (&["group_lookup_base"], "it is used only by queries for nested groups, which do not apply"),
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
 ];
 

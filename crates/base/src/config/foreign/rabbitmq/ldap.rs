@@ -56,6 +56,8 @@ fn translate_queries(entries: &mut Entries, out: &mut Translation) {
     } else {
         Vec::new()
     };
+    // An empty name stands for a query that admits nobody.
+    groups.remove("");
 
     for (name, entry) in entries.take_with_prefix("auth_ldap.tag_groups") {
         if let Some((tag, _number)) = name.rsplit_once('.') {
@@ -76,5 +78,7 @@ fn translate_queries(entries: &mut Entries, out: &mut Translation) {
     out.set_in_table("ldap", "scopes", scopes);
     if !groups.is_empty() {
         out.set_in_table("ldap", "groups", groups);
+        // This is RabbitMQ's default for `other_bind`.
+        out.set_in_table("ldap", "group_bind", "as_user");
     }
 }

@@ -48,11 +48,7 @@ fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Resul
             out.set("stomp_anonymous", "never", &user)
         }
         (None, Some(password)) if password.value != "guest" => {
-            out.report_ignored(
-                &password,
-                "clients without a login need guest's default password",
-            );
-            Ok(())
+            out.set("stomp_default_pass", password.value.as_str(), &password)
         }
         (None, _) => Ok(()),
     }

@@ -109,6 +109,9 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         }
         "default_permissions" => named(key, &["configure", "write", "read"], term.as_list()?),
         "auth_backends" => each_item(key, term, backend),
+        "vhost_access_query" if constant(term) == Some("false") => {
+            Some(single("auth_ldap.vhost_groups.none", ""))
+        }
         "vhost_access_query" if groups(term).is_some() => {
             group_keys("auth_ldap.vhost_groups", term)
         }
@@ -125,7 +128,7 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
                 .or_else(|| Some(single(&format!("{key}.{tag}"), result)))
         }),
         "cached_backend" => backend(key, term),
-        "dn_lookup_bind" if term.as_scalar().is_none() => {
+        "dn_lookup_bind" | "other_bind" if term.as_scalar().is_none() => {
             named(key, &["user_dn", "password"], term.as_tuple()?)
         }
         "vm_memory_high_watermark" => watermark(key, "relative", term),

@@ -1,0 +1,104 @@
+//! Keeps the brokers that share a parent directory out of each other's data.
+//!
+//! RabbitMQ has a directory for each node name, and mosquitto a file for each `persistence_file`. The
+//! first such *owner* gets the usual data directory, and claims it with a file that names it. Any other
+//! gets a directory beside it. Invariant: a claim on persistent data never changes.
+
+use std::fs::DirBuilder;
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use menzil_ctl::CLAIM_FILE;
+use tempfile::NamedTempFile;
+
+pub(super) const PRIVATE_MODE: u32 = 0o700;
+
+/// An owner, such as `node rabbit`.
+#[derive(PartialEq, Eq)]
+pub(super) struct Owner(String);
+
+impl Owner {
+    pub(super) fn new(kind: &str, name: &str) -> Self {
+        Self(format!("{kind} {name}"))
+    }
+
+    /// Returns the name if the owner is of this kind.
+    pub(super) fn name_as(&self, kind: &str) -> Option<&str> {
+        self.0.strip_prefix(kind)?.strip_prefix(' ')
+    }
+
+    pub(super) fn of(directory: &Path) -> io::Result<Self> {
+        std::fs::read_to_string(directory.join(CLAIM_FILE)).map(Self)
+    }
+
+    /// Returns this owner's data directory, and changes nothing.
+    pub(super) fn directory(&self, usual: &Path) -> PathBuf {
+        let (_, name) = self.0.split_once(' ').unwrap_or_default();
+        let mut own = usual.as_os_str().to_owned();
+        own.push(format!("-{}", name.replace('%', "%25").replace('/', "%2F")));
+        let own = PathBuf::from(own);
+        if own.exists() || Self::of(usual).is_ok_and(|owner| owner != *self) {
+            own
+        } else {
+            usual.to_owned()
+        }
+    }
+
+    /// Claims a directory that has no owner, or one whose owner `may_replace` accepts. Returns the
+    /// owner that it has afterwards.
+    pub(super) fn claim(
+        &self,
+        directory: &Path,
+        may_replace: impl FnOnce(&Self) -> bool,
+    ) -> io::Result<Self> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(PRIVATE_MODE)
+            .create(directory)?;
+        let path = directory.join(CLAIM_FILE);
+        let mut claim = NamedTempFile::new_in(directory)?;
+        claim.write_all(self.0.as_bytes())?;
+        claim.as_file().sync_all()?;
+        match claim.persist_noclobber(&path) {
+            Ok(_) => {}
+            Err(failure) if failure.error.kind() != ErrorKind::AlreadyExists => {
+                return Err(failure.error);
+            }
+            Err(failure) if may_replace(&Self::of(directory)?) => {
+                drop(failure.file.persist(&path)?)
+            }
+            Err(_) => {}
+        }
+        Self::of(directory)
+    }
+
+    /// Claims the usual directory, or returns this owner's other one, with a warning.
+    pub(super) fn claim_or_move_aside(
+        &self,
+        usual: &Path,
+        may_replace: impl FnOnce(&Self) -> bool,
+    ) -> Option<PathBuf> {
+        if !self.directory(usual).exists() || self.directory(usual) == usual {
+            // The server reports a directory that is not writable.
+            let _ = self.claim(usual, may_replace);
+        }
+        let directory = self.directory(usual);
+        (directory != usual).then(|| {
+            let _ = writeln!(
+                io::stderr(),
+                "menzil: warning: {} has the data of another broker, so that of {} is in {}",
+                usual.display(),
+                self.0,
+                directory.display()
+            );
+            directory
+        })
+    }
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
