@@ -42,6 +42,8 @@ pub(crate) struct QueueTable {
     /// shard's total still includes.
     evicted_bytes: u64,
     spare_boxes: SpareBoxes,
+    /// The number of times that a queue which clients can see was inserted or removed.
+    names_revision: u64,
 }
 
 /// The allocations of queues that have become dormant. A queue is aligned to a cache line, and glibc
@@ -113,6 +115,7 @@ impl QueueTable {
             recent_offline: VecDeque::new(),
             evicted_bytes: 0,
             spare_boxes: SpareBoxes::default(),
+            names_revision: 0,
         }
     }
 
@@ -397,6 +400,7 @@ impl QueueTable {
     pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
         // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
+        self.names_revision += u64::from(queue.role.is_visible_to_clients());
         let is_session = queue.role.session().is_some();
         let queue = self.spare_boxes.allocate(queue);
         let index = self.resident.insert_boxed(id, queue);
@@ -408,7 +412,8 @@ impl QueueTable {
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
         // A dormant session must be resident before it can be removed.
-        self.get_mut(id)?;
+        let is_visible = self.get_mut(id)?.role.is_visible_to_clients();
+        self.names_revision += u64::from(is_visible);
         let position = self.slot_of(id)?.position();
         if let Some(dormant_box) = self.dormant.get_mut(position) {
             *dormant_box = None;
@@ -475,6 +480,10 @@ impl QueueTable {
             .iter()
             .take(count)
             .filter_map(|dormant_box| Some(&dormant_box.as_deref()?.as_ref()?.session))
+    }
+
+    pub(crate) fn names_revision(&self) -> u64 {
+        self.names_revision
     }
 
     /// See [`SlotMap::revision_of_slots`].

@@ -73,8 +73,6 @@ pub struct Topology {
     node_slots: Map<Destination, usize>,
     exchange_names: Map<Name, usize>,
     queue_names: Map<Name, usize>,
-    /// The number of queues ever declared.
-    queues_declared: u64,
     /// Copies of the exchanges' definitions, for snapshots.
     definitions: CowSlab<ExchangeDefinition>,
     bindings: CowSlab<BindingRecord>,
@@ -246,12 +244,6 @@ impl Topology {
         self.queue_names.len()
     }
 
-    /// Returns the number of declarations and deletions of queues.
-    pub(crate) fn queue_names_revision(&self) -> u64 {
-        let deleted = self.queues_declared - self.queue_names.len() as u64;
-        self.queues_declared + deleted
-    }
-
     /// Returns the name and id of every queue.
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
         self.queue_names.iter().filter_map(|(name, slot)| {
@@ -267,7 +259,6 @@ impl Topology {
         let slot = self.node_slot_or_insert(Destination::Queue(id));
         if self.declare_node(slot, NodeRole::Queue(name.clone())) {
             self.queue_names.insert(name, slot);
-            self.queues_declared += 1;
         }
     }
 

@@ -151,3 +151,5 @@ def test_totals_and_pages_follow_a_change_among_many_idle_queues(node):
     conn.call(1, "queue.delete", queue="q0000")
     conn.call(1, "queue.declare", queue="z", exclusive=True)
     assert figures() == (2100, 1, 2, "q1501", 0)
+    node.mqtt("member").subscribe(("$share/group/t", 1))
+    assert figures() == (2101, 1, 2, "q1500", 1)

@@ -257,10 +257,10 @@ impl Shard {
         self.queues.by_id.revision_of_slots(from, VIEW_PAGE_SLOTS)
     }
 
-    /// Returns a number that changes whenever a queue gains or loses its name.
+    /// Returns a number that changes whenever a queue that has a view is created or deleted.
     #[doc(hidden)]
     pub fn queue_names_revision(&self) -> u64 {
-        self.topology.queue_names_revision()
+        self.queues.by_id.names_revision()
     }
 
     /// Returns a batch of channels, paginated like [`Shard::view_queues`].
