@@ -1,8 +1,8 @@
 //! Which publishes would reach a blocked backlog.
 
 use menzil_core::{
-    BacklogReview, Body, Pressure, PublishRef, SessionQueueLimits, ShardSettings, Stage,
-    TopicPublish, Weights,
+    BacklogReview, Body, Pressure, PublishRef, SessionLimit, SessionQueueLimits, ShardSettings,
+    Stage, TopicPublish, Weights,
 };
 use menzil_model::{ConnectionId, Properties, Table};
 
@@ -421,10 +421,31 @@ fn a_session_that_starts_above_its_limit_has_that_limit_after_a_grace_period() {
     }
     clients.world.restart();
     clients.world.pass_time(0);
-    assert_eq!(counts(&clients.world).0, 105);
+    assert_eq!(counts(&clients.world), (105, 0));
+    clients.world.publish("amq.topic", "down", "x");
+    assert_eq!(counts(&clients.world), (105, 1));
     review(&mut clients.world, 600);
     for _ in 0..50 {
         clients.world.publish("amq.topic", "down", "x");
     }
     assert_eq!(counts(&clients.world).0, 100);
+}
+
+#[test]
+fn a_session_that_drops_the_newest_does_not_grow_in_a_grace_period() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    settings.sessions.limit = SessionLimit::DropNewest;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting());
+    clients.subscribe(2, "up", 1);
+    clients.leave(2, false);
+    let world = &mut clients.world;
+    world.shard.begin_bridge_backpressure(b"c2", "cloud");
+    for _ in 0..150 {
+        world.publish("amq.topic", "up", "x");
+    }
+    world.shard.end_bridge_backpressure(b"c2");
+    world.publish("amq.topic", "up", "x");
+    assert_eq!(counts(world), (150, 1));
 }

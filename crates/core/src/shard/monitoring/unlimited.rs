@@ -9,7 +9,9 @@ use menzil_model::QueueId;
 
 use super::backlog::BacklogId;
 use crate::mqtt::SessionOwner;
+use crate::queue::{Overflow, Queue};
 use crate::shard::Shard;
+use crate::shard::session::limits::SessionSize;
 
 /// The length of a grace period, which is about a minute.
 const GRACE_REVIEWS: u32 = 600;
@@ -22,6 +24,8 @@ pub(super) struct GracePeriod {
     /// next publish would otherwise begin another.
     reviews_left: u32,
     acknowledged_count: u64,
+    /// Set if the session keeps what it has, but may not grow beyond its limits.
+    size_max: Option<SessionSize>,
 }
 
 impl Shard {
@@ -33,23 +37,43 @@ impl Shard {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: session.counters.acknowledged,
+                // An excess would stay for good, because only the oldest messages can be trimmed.
+                size_max: (session.settings.overflow != Overflow::DropHead)
+                    .then(|| size_of_session(&session)),
             };
-            let periods = &mut self.monitoring.blocks.grace_periods;
-            periods.entry(id).or_insert(period);
+            let current = self
+                .monitoring
+                .blocks
+                .grace_periods
+                .entry(id)
+                .or_insert(period);
+            if current.size_max.is_some() {
+                *current = period;
+            }
         }
         self.update_limits_of_session(id);
     }
 
-    /// Grace periods are not stored. A session is assumed to have had one if it belongs to a bridge or
-    /// exceeds its limits.
+    /// Grace periods are not stored. A bridge gets a new one. Any other session above its limits may
+    /// have had one, so it keeps its messages while its client returns.
     pub(crate) fn renew_grace_period_after_start(&mut self, id: QueueId) {
-        let has_room = self.monitoring.blocks.grace_periods.len() < RENEWED_PERIODS_MAX;
-        if let Some(queue) = self.queues.by_id.get(&id)
-            && let Some(session) = queue.role.session()
-            && (session.user == SessionOwner::bridge().encode()
-                || (has_room && queue.would_exceed_length_limit(0, 0)))
-        {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        let Some(session) = queue.role.session() else {
+            return;
+        };
+        let periods = &mut self.monitoring.blocks.grace_periods;
+        if session.user == SessionOwner::bridge().encode() {
             self.begin_grace_period(id);
+        } else if queue.would_exceed_length_limit(0, 0) && periods.len() < RENEWED_PERIODS_MAX {
+            let period = GracePeriod {
+                reviews_left: GRACE_REVIEWS,
+                acknowledged_count: 0,
+                size_max: Some(size_of_session(queue)),
+            };
+            periods.insert(id, period);
+            self.update_limits_of_session(id);
         }
     }
 
@@ -91,16 +115,19 @@ impl Shard {
         Some(GracePeriod {
             reviews_left,
             acknowledged_count,
+            ..period
         })
     }
 
     /// Suspends or restores the limits of a session. Their return drops nothing by itself.
     pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
         let blocks = &self.monitoring.blocks;
-        let period = blocks.grace_periods.get(&id);
-        let is_unlimited = blocks.slow_bridges.contains_key(&id)
-            || period.is_some_and(|period| period.reviews_left > 0);
-        self.set_limits_of_session(id, !is_unlimited);
+        let floor = match blocks.grace_periods.get(&id) {
+            _ if blocks.slow_bridges.contains_key(&id) => None,
+            Some(period) if period.reviews_left > 0 => period.size_max,
+            Some(_) | None => Some(SessionSize::default()),
+        };
+        self.set_limits_of_session(id, floor);
     }
 
     /// Suspends the limits again after all sessions have got new ones.
@@ -114,5 +141,12 @@ impl Shard {
         for id in ids {
             self.update_limits_of_session(id);
         }
+    }
+}
+
+fn size_of_session(session: &Queue) -> SessionSize {
+    SessionSize {
+        count: session.index.ready_count(),
+        bytes: session.ready_size_for_limit(),
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use crate::policy::effective_queue_settings;
-use crate::queue::Queue;
 use crate::shard::Shard;
 
 /// The settings of [`SessionSettings`](super::SessionSettings) that can change after the start.
@@ -21,16 +20,25 @@ pub struct SessionQueueLimits {
     pub expiry_max: u32,
 }
 
+/// The waiting messages of a session, as its limits count them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SessionSize {
+    pub(crate) count: u64,
+    pub(crate) bytes: u64,
+}
+
 impl Shard {
-    /// Removes the limits of one session, or gives them back.
-    pub(crate) fn set_limits_of_session(&mut self, id: QueueId, is_limited: bool) {
-        if self.queues.by_id.inspect(id, Queue::has_length_limit) != Some(!is_limited) {
-            return;
-        }
+    /// Gives one session the usual limits, raised to `floor` where they are lower. `None` removes them.
+    pub(crate) fn set_limits_of_session(&mut self, id: QueueId, floor: Option<SessionSize>) {
         let mut settings = self.settings.sessions.queue_settings();
-        if !is_limited {
-            settings.length_max = None;
-            settings.bytes_max = None;
+        settings.length_max = floor.and_then(|floor| Some(settings.length_max?.max(floor.count)));
+        settings.bytes_max = floor.and_then(|floor| Some(settings.bytes_max?.max(floor.bytes)));
+        let is_changed = self.queues.by_id.inspect(id, |session| {
+            session.settings.length_max != settings.length_max
+                || session.settings.bytes_max != settings.bytes_max
+        });
+        if is_changed != Some(true) {
+            return;
         }
         if let Some(session) = self.queues.by_id.get_mut(&id) {
             session.settings = Arc::new(settings);

@@ -16,7 +16,7 @@ mod fast_path;
 mod handoff;
 mod idle;
 mod import;
-mod limits;
+pub(super) mod limits;
 mod manage;
 mod message;
 mod open;
