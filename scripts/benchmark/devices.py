@@ -137,11 +137,12 @@ def main() -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     for part in arguments.parts:
         with contextlib.ExitStack() as stack:
-            loads = {}
-            for name, node in brokers(arguments.binary, arguments.before, not arguments.no_peer):
+            nodes = dict(brokers(arguments.binary, arguments.before, not arguments.no_peer))
+            for node in nodes.values():
                 stack.callback(node.close)
-                node.start()
-                loads[name] = parts[part](node, stack)
+                start = node.fresh if isinstance(node, broker.Menzil) else node.start
+                start()
+            loads = {name: parts[part](node, stack) for name, node in nodes.items()}
             rounds = [{name: load() for name, load in loads.items()} for _ in range(arguments.rounds)]
         for name in loads:
             medians = {key: statistics.median(one[name][key] for one in rounds) for key in rounds[0][name]}

@@ -136,7 +136,7 @@ pub(crate) async fn reload(
     sources: &Sources,
     applied: &mut Applied,
 ) -> ReloadOutcome {
-    let outcome = try_reload(node, serving, sources, applied).await;
+    let outcome = Box::pin(try_reload(node, serving, sources, applied)).await;
     node.unapplied_configuration.lock().reload_error = outcome.as_ref().err().cloned();
     match &outcome {
         Ok(_) => log::info("reloaded users, topic rules, redirections and TLS", &[]),

@@ -60,15 +60,13 @@ impl Owner {
         let mut claim = NamedTempFile::new_in(directory)?;
         claim.write_all(self.0.as_bytes())?;
         claim.as_file().sync_all()?;
-        match claim.persist_noclobber(&path) {
-            Ok(_) => {}
-            Err(failure) if failure.error.kind() != ErrorKind::AlreadyExists => {
+        if let Err(failure) = claim.persist_noclobber(&path) {
+            if failure.error.kind() != ErrorKind::AlreadyExists {
                 return Err(failure.error);
             }
-            Err(failure) if may_replace(&Self::of(directory)?) => {
-                drop(failure.file.persist(&path)?)
+            if may_replace(&Self::of(directory)?) {
+                failure.file.persist(&path)?;
             }
-            Err(_) => {}
         }
         Self::of(directory)
     }

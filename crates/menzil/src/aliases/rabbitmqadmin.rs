@@ -131,10 +131,10 @@ impl CommandLine {
             match name {
                 "-s" | "--ssl" | "--use-tls" => line.uses_tls = true,
                 "-k" | "--ssl-insecure" | "--insecure" => {
-                    line.flags.push("--tls-accept-any-certificate".to_owned())
+                    line.flags.push("--tls-accept-any-certificate".to_owned());
                 }
                 "--ssl-disable-hostname-verification" => {
-                    line.flags.push("--tls-accept-any-name".to_owned())
+                    line.flags.push("--tls-accept-any-name".to_owned());
                 }
                 "-q" | "--quiet" => line.is_quiet = true,
                 "--non-interactive" => {
