@@ -194,7 +194,7 @@ fn a_commit_may_be_paced_only_while_all_its_waiters_are_slow() {
         if is_slow {
             batch.mark_slow_publisher();
         }
-        batch.append(Class::Bulk, 0, filled(1, 8))
+        batch.append(Class::Message, 0, filled(1, 8))
     };
     let may_pace = || lock_mutex(&journal.pending).allows_pacing(u64::MAX);
     let interruptions: [&dyn Fn(u64); 3] = [
