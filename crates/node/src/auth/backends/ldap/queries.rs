@@ -86,11 +86,18 @@ impl Queries {
     ) -> Result<Option<Vec<&str>>, RequestError> {
         let dn = match credential {
             Credential::Password(password) => self.authenticate(connection, user, password).await?,
-            Credential::Preauthenticated => self.find_user_dn(connection, user).await?,
+            Credential::Preauthenticated => {
+                if self.settings.group_bind_dn.is_some() {
+                    self.bind_for_groups(connection, "", credential).await?;
+                }
+                self.find_user_dn(connection, user).await?
+            }
         };
         let Some(dn) = dn else { return Ok(None) };
-        if !self.settings.groups.is_empty() {
-            self.bind_for_groups(connection, &dn, credential).await?;
+        if !self.settings.groups.is_empty()
+            && !self.bind_for_groups(connection, &dn, credential).await?
+        {
+            return Ok(None);
         }
         let members = self.collect_nested_groups(connection, user, dn).await?;
         let filter = pattern::group_filter(self.group_pattern(), user, &members);
@@ -211,30 +218,29 @@ impl Queries {
         Err("the server rejected ldap.bind_dn or its password".into())
     }
 
+    /// Returns false if the search must be made as the user, who cannot bind.
     async fn bind_for_groups(
         &self,
         connection: &mut Connection,
         user_dn: &str,
         credential: Credential<'_>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<bool, RequestError> {
         let settings = &self.settings;
         if let Some(dn) = &settings.group_bind_dn {
             let password = Secret::new(settings.group_bind_password.as_deref().unwrap_or_default());
             if !connection.bind(dn, &password).await? {
                 return Err("the server rejected ldap.group_bind_dn or its password".into());
             }
-            return Ok(());
+            return Ok(true);
         }
         match (settings.group_bind.as_deref(), credential) {
-            (None, _) => Ok(()),
-            // Without `bind_dn`, the user's own bind still applies. A failed one is anonymous.
+            (None, _) => Ok(true),
+            // Without `bind_dn`, the user's own bind still applies.
             (Some("as_user"), Credential::Password(password)) => {
-                if settings.bind_dn.is_some() {
-                    connection.bind(user_dn, password).await?;
-                }
-                Ok(())
+                Ok(settings.bind_dn.is_none() || connection.bind(user_dn, password).await?)
             }
-            (Some(_), _) => connection.bind_anonymously().await,
+            (Some("as_user"), Credential::Preauthenticated) => Ok(false),
+            (Some(_), _) => connection.bind_anonymously().await.map(|()| true),
         }
     }
 
