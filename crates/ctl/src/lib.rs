@@ -104,11 +104,19 @@ pub struct Arguments {
     rabbitmq_version: Option<&'static str>,
 }
 
-/// The file in a data directory that names its owner, such as `node rabbit`.
+/// The file in a data directory whose first line names its owner, such as `node rabbit`.
 #[doc(hidden)]
 pub const CLAIM_FILE: &str = ".owner";
 
 impl Arguments {
+    /// Supplies `--node` if it is missing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_default_node(mut self, node: Option<String>) -> Self {
+        self.node = self.node.or(node);
+        self
+    }
+
     /// Returns the value of `--node`.
     #[doc(hidden)]
     pub fn node(&self) -> Option<&str> {

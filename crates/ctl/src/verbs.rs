@@ -246,16 +246,25 @@ impl Context {
         )))
     }
 
-    /// Whether `rabbitmq-server` has started the connected server under another name than `wanted`.
+    /// Whether `wanted` is another node of this host than the connected one.
     fn names_other_local_node(&self, connected: &str, wanted: &str) -> bool {
         let name = |node: &str| node.split('@').next().unwrap_or_default().to_owned();
-        let folder = self.client.folder();
-        let claim =
-            folder.and_then(|folder| std::fs::read_to_string(folder.join(crate::CLAIM_FILE)).ok());
+        let wanted = name(wanted);
+        let Some(folder) = self.client.folder() else {
+            return false;
+        };
+        let claim = std::fs::read_to_string(folder.join(crate::CLAIM_FILE)).unwrap_or_default();
         let owner = claim
-            .as_deref()
-            .and_then(|claim| claim.strip_prefix("node "));
-        owner.is_some_and(|owner| name(wanted) != owner && name(wanted) != name(connected))
+            .lines()
+            .next()
+            .and_then(|line| line.strip_prefix("node "));
+        // The image, which sets `MENZIL_DEFAULTS`, has one broker. Scripts call any node `rabbit`.
+        let is_any_name_valid =
+            !self.is_rabbitmq_tool || std::env::var_os("MENZIL_DEFAULTS").is_some();
+        let is_known = owner.map_or(is_any_name_valid || wanted == "rabbit", |owner| {
+            wanted == owner
+        });
+        !is_known && wanted != name(connected)
     }
 
     /// Whether the node name `wanted` refers to the host of the node `connected`.

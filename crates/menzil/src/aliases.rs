@@ -72,6 +72,7 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
     ctl::translate_help(&mut words, first_argument_index);
     let Rabbitmqctl { arguments } = parse_tool(name, words);
     rabbitmq_server::select_node(arguments.node());
+    let arguments = arguments.with_default_node(rabbitmq_server::default_node());
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }
 

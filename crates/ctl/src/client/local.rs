@@ -163,8 +163,8 @@ pub(super) fn demo_data_directory() -> Result<Option<PathBuf>, Error> {
 /// Returns Menzil's subdirectory of the data directory that RabbitMQ's variables name.
 fn data_directory_from_rabbitmq_env() -> Option<PathBuf> {
     let base = env_path("RABBITMQ_MNESIA_BASE").or_else(|| env_path("RABBITMQ_MNESIA_DIR"));
-    base.map(|base| base.join("menzil"))
-        .or_else(|| ENV_FILE_READER.get()?())
+    let selected = ENV_FILE_READER.get().and_then(|read| read());
+    selected.or_else(|| base.map(|base| base.join("menzil")))
 }
 
 /// Returns the directory that contains the control socket. `link` is either a symbolic link to the

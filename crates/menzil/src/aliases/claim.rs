@@ -2,7 +2,8 @@
 //!
 //! RabbitMQ has a directory for each node name, and mosquitto a file for each `persistence_file`. The
 //! first such *owner* gets the usual data directory, and claims it with a file that names it. Any other
-//! gets a directory beside it. Invariant: a claim on persistent data never changes.
+//! gets a directory beside it. Data that has no claim, such as that of an earlier release, never gets one,
+//! because its owner is unknown.
 
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind, Write as _};
@@ -14,27 +15,44 @@ use tempfile::NamedTempFile;
 
 pub(super) const PRIVATE_MODE: u32 = 0o700;
 
-/// An owner, such as `node rabbit`.
-#[derive(PartialEq, Eq)]
-pub(super) struct Owner(String);
+#[derive(Clone)]
+pub(super) struct Owner {
+    /// The kind of owner and its name, such as `node rabbit`.
+    label: String,
+    /// The path of the configuration file that has made the claim, or nothing.
+    pub(super) file: String,
+}
+
+impl PartialEq for Owner {
+    fn eq(&self, other: &Self) -> bool {
+        self.label == other.label
+    }
+}
 
 impl Owner {
-    pub(super) fn new(kind: &str, name: &str) -> Self {
-        Self(format!("{kind} {name}"))
+    pub(super) fn new(kind: &str, name: &str, file: &str) -> Self {
+        Self {
+            label: format!("{kind} {name}"),
+            file: file.to_owned(),
+        }
     }
 
-    /// Returns the name if the owner is of this kind.
-    pub(super) fn name_as(&self, kind: &str) -> Option<&str> {
-        self.0.strip_prefix(kind)?.strip_prefix(' ')
+    pub(super) fn is_of_kind(&self, kind: &str) -> bool {
+        self.label.split(' ').next() == Some(kind)
     }
 
-    pub(super) fn of(directory: &Path) -> io::Result<Self> {
-        std::fs::read_to_string(directory.join(CLAIM_FILE)).map(Self)
+    fn of(directory: &Path) -> io::Result<Self> {
+        let text = std::fs::read_to_string(directory.join(CLAIM_FILE))?;
+        let (label, file) = text.split_once('\n').unwrap_or((&text, ""));
+        Ok(Self {
+            label: label.to_owned(),
+            file: file.to_owned(),
+        })
     }
 
     /// Returns this owner's data directory, and changes nothing.
     pub(super) fn directory(&self, usual: &Path) -> PathBuf {
-        let (_, name) = self.0.split_once(' ').unwrap_or_default();
+        let (_, name) = self.label.split_once(' ').unwrap_or_default();
         let mut own = usual.as_os_str().to_owned();
         own.push(format!("-{}", name.replace('%', "%25").replace('/', "%2F")));
         let own = PathBuf::from(own);
@@ -45,7 +63,7 @@ impl Owner {
         }
     }
 
-    /// Claims a directory that has no owner, or one whose owner `may_replace` accepts. Returns the
+    /// Claims a new directory, or one whose owner `may_replace` accepts. Returns the
     /// owner that it has afterwards.
     pub(super) fn claim(
         &self,
@@ -57,8 +75,11 @@ impl Owner {
             .mode(PRIVATE_MODE)
             .create(directory)?;
         let path = directory.join(CLAIM_FILE);
+        if directory.join("format").exists() && !path.exists() {
+            return Ok(self.clone());
+        }
         let mut claim = NamedTempFile::new_in(directory)?;
-        claim.write_all(self.0.as_bytes())?;
+        claim.write_all(format!("{}\n{}", self.label, self.file).as_bytes())?;
         claim.as_file().sync_all()?;
         if let Err(failure) = claim.persist_noclobber(&path) {
             if failure.error.kind() != ErrorKind::AlreadyExists {
@@ -87,7 +108,7 @@ impl Owner {
                 io::stderr(),
                 "menzil: warning: {} has the data of another broker, so that of {} is in {}",
                 usual.display(),
-                self.0,
+                self.label,
                 directory.display()
             );
             directory
@@ -97,6 +118,6 @@ impl Owner {
 
 impl std::fmt::Display for Owner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.label)
     }
 }

@@ -66,7 +66,7 @@ fn owner(variables: &RabbitMqVariables, node: Option<&str>) -> Option<Owner> {
         .into_iter()
         .any(|name| variables.get(name).is_some());
     let name = node.unwrap_or("rabbit").split('@').next()?;
-    (!is_fixed).then(|| Owner::new("node", name))
+    (!is_fixed).then(|| Owner::new("node", name, ""))
 }
 
 /// Makes [`data_dir`] return the directory of this node.
@@ -74,6 +74,25 @@ pub(super) fn select_node(node: Option<&str>) {
     if let Some(node) = node {
         SELECTED_NODE.get_or_init(|| node.to_owned());
     }
+}
+
+/// Returns the name that a command has in place of `-n`, unless Menzil's own variables select the server.
+pub(super) fn default_node() -> Option<String> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let own_variables = [
+        "MENZIL_NODE_NAME",
+        "MENZIL_DATA_DIR",
+        "MENZIL_CONFIG",
+        "MENZIL_URL",
+    ];
+    if own_variables
+        .into_iter()
+        .any(|name| variable(name).is_some())
+    {
+        return None;
+    }
+    let node = variable("RABBITMQ_NODENAME")?;
+    node.split('@').next().map(str::to_owned)
 }
 
 /// Returns the data directory that RabbitMQ's variables select for `rabbitmq-server`.
@@ -84,14 +103,21 @@ pub(crate) fn data_dir() -> Option<PathBuf> {
     let selected = SELECTED_NODE
         .get()
         .and_then(|node| directory_of(Some(node)));
+    // The name that Menzil gives itself by default belongs to no directory.
+    let is_default_name = SELECTED_NODE
+        .get()
+        .is_some_and(|node| node.split('@').next() == Some("menzil"));
     selected
-        .filter(|directory| directory.exists())
+        .filter(|directory| directory.exists() || !is_default_name)
         .or_else(|| directory_of(variables.get("RABBITMQ_NODENAME")))
         .or(Some(usual))
 }
 
-/// Returns the sources of the settings of `rabbitmq-server`.
+/// Returns the sources of the settings of `rabbitmq-server`, for a command that looks for it.
 pub(super) fn sources() -> Result<Sources, Failure> {
     let sources = server::setting_sources(&ServerArguments::default())?;
-    Ok(Launcher::rabbitmq_server().with_defaults(sources))
+    let mut launcher = Launcher::rabbitmq_server();
+    let marker = (RabbitMqVariables::COMMAND_VARIABLE, "1".to_owned());
+    launcher.default_variables.push(marker);
+    Ok(launcher.with_defaults(sources))
 }

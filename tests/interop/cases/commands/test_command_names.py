@@ -315,8 +315,9 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
     with server("a.conf", "a.db") as first, server("b.conf", "b.db") as second:
         assert first.listeners["data"] == f"{sh.folder}/db/menzil"
         assert second.listeners["data"] == f"{sh.folder}/db/menzil-b.db"
-    with server("copy.conf", "a.db") as copy:
-        assert copy.listeners["data"] == first.listeners["data"]
+    for name, persistence_file in ("copy.conf", "a.db"), ("a.conf", "renamed.db"):
+        with server(name, persistence_file) as same:
+            assert same.listeners["data"] == first.listeners["data"]
     for name in "a.conf", "copy.conf":
         (sh.folder / name).unlink()
     with server("b.conf", "b.db") as again, server("c.conf", "old/a.db") as third:
@@ -330,12 +331,19 @@ def test_each_node_name_has_its_own_data_and_commands(sh):
     (sh.folder / "rabbitmq-env.conf").write_text(f"MNESIA_BASE={sh.folder}/m\nPID_FILE={sh.folder}/pid\n")
     with sh.server("rabbitmq-server", "Server startup complete") as rabbit:
         assert (sh.folder / "pid").read_text() == str(rabbit.pid)
-        assert "start that node" in sh("rabbitmqctl -n hare stop", 69)
+        for command in "rabbitmqctl -n hare", "env RABBITMQ_NODENAME=hare rabbitmqctl":
+            sh(f"{command} add_vhost of-hare", 69)
         with sh.server("env RABBITMQ_NODENAME=hare rabbitmq-server", "Server startup complete") as hare:
             assert hare.listeners["data"] == f"{sh.folder}/m/menzil-hare"
-            sh("rabbitmqctl -n hare add_vhost of-hare")
+            sh(f"env RABBITMQ_MNESIA_BASE={sh.folder}/m rabbitmqctl -n hare add_vhost of-hare")
             assert "of-hare" in sh("env RABBITMQ_NODENAME=hare rabbitmqctl list_vhosts")
             assert "of-hare" not in sh("rabbitmqctl list_vhosts") + sh("rabbitmqctl -n rabbit@localhost list_vhosts")
+
+    # The owner of an earlier release's data is unknown, so nobody can take it from the others.
+    (sh.folder / "m/menzil/.owner").unlink()
+    for name in "fox", "rabbit":
+        with sh.server(f"env RABBITMQ_NODENAME={name} rabbitmq-server", "Server startup complete") as later:
+            assert later.listeners["data"] == rabbit.listeners["data"]
 
 
 @pytest.mark.parametrize("script", [

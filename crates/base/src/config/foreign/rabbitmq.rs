@@ -190,6 +190,8 @@ pub struct RabbitMqVariables {
 impl RabbitMqVariables {
     /// `rabbitmq-server` sets this to the directory in which RabbitMQ's packages store their data.
     pub const PACKAGE_VARIABLE: &str = "_MENZIL_RABBITMQ_HOME";
+    /// Is set if a command reads the variables, and not the server.
+    pub const COMMAND_VARIABLE: &str = "_MENZIL_IS_COMMAND";
 
     pub fn read(environment: &[(String, String)]) -> Result<Self, ConfigError> {
         let environment = Environment(environment);

@@ -43,11 +43,12 @@ pub(super) fn choose(file: &Path, arguments: &ServerArguments) -> Choice {
         && let Ok(sources) = server::setting_sources(arguments)
         && let Ok(settings) = config::load(&sources)
     {
-        let own_file = Owner::new(CONFIGURATION, &file.to_string_lossy());
+        let file = file.to_string_lossy();
+        let own_file = Owner::new(CONFIGURATION, &file, &file);
         return match persistence_file {
-            // A file that turns persistence on keeps its data.
-            Some(name) => Owner::new("persistence_file", &name)
-                .claim_or_move_aside(&settings.data_dir, |owner| *owner == own_file)
+            // A file that turns persistence on or renames its `persistence_file` keeps its data.
+            Some(name) => Owner::new("persistence_file", &name, &file)
+                .claim_or_move_aside(&settings.data_dir, |owner| owner.file == file)
                 .map_or(Choice::Usual, Choice::Other),
             None => reason_for_temporary(&settings.data_dir, &own_file)
                 .map_or(Choice::Usual, |reason| Choice::Temporary { reason }),
@@ -59,10 +60,8 @@ pub(super) fn choose(file: &Path, arguments: &ServerArguments) -> Choice {
 fn reason_for_temporary(directory: &Path, own_file: &Owner) -> Option<String> {
     let name = directory.display();
     // A file that no longer exists may be this one under an earlier name.
-    let is_gone = |owner: &Owner| {
-        let file = owner.name_as(CONFIGURATION);
-        file.is_some_and(|file| !Path::new(file).exists())
-    };
+    let is_gone =
+        |owner: &Owner| owner.is_of_kind(CONFIGURATION) && !Path::new(&owner.file).exists();
     match own_file.claim(directory, is_gone) {
         Ok(owner) if owner != *own_file => {
             Some(format!("the data directory {name} belongs to the {owner}"))

@@ -77,9 +77,9 @@ const REFUSED: &[(&[&str], &str)] = &[
 /// Keys that have no effect, and the reason.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
-    (&["autosave_interval", "autosave_on_changes", "persistence_file", "retained_persistence",
-       "store_clean_interval"],
+    (&["autosave_interval", "autosave_on_changes", "retained_persistence", "store_clean_interval"],
      "Menzil writes each change to its journal"),
+    (&["persistence_file"], "Menzil keeps a directory, which this key only tells from those of other brokers"),
     (&["log_dest", "log_facility", "log_timestamp", "log_timestamp_format", "websockets_log_level"],
      "Menzil writes one log in its own format, to standard error, a file, syslog and topics"),
     (&["user"], "only the drop-in image applies it; set the user in the service manager"),

@@ -1,7 +1,8 @@
 //! Reads `rabbitmq-env.conf`, a shell script that sets RabbitMQ's variables.
 //!
 //! Plain assignments are parsed here. Any other script is run by `/bin/sh`, as in RabbitMQ, if Menzil
-//! stands in for RabbitMQ. Root does not run a script that others can change, but lets its owner do so.
+//! stands in for RabbitMQ. A command of root does not run a script that others can change, but lets
+//! its owner do so, because the server may have fewer rights than that command.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -10,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use super::super::entry::{Comments, content_lines, read};
 use super::variables::PREFIX;
-use super::{Environment, companion_path};
+use super::{Environment, RabbitMqVariables, companion_path};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
@@ -83,11 +84,14 @@ fn is_name(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Returns the command for a shell that has no more rights than those who can change the script.
-fn shell_for(script: &Path) -> Command {
+/// Returns the shell. For a command, it has no more rights than those who can change the script.
+fn shell_for(script: &Path, environment: Environment<'_>) -> Command {
     const WRITABLE_BY_OTHERS: u32 = 0o002;
     let mut shell = Command::new(SHELL);
     if rustix::process::geteuid().is_root()
+        && environment
+            .get(RabbitMqVariables::COMMAND_VARIABLE)
+            .is_some()
         && let Ok(file) = script.metadata()
     {
         if file.uid() != 0 {
@@ -107,7 +111,7 @@ fn run(path: &Path, environment: Environment<'_>) -> Result<Variables, ConfigErr
         place: path.display().to_string(),
         what: format!("cannot run this file with {SHELL}: {}", reason.trim()),
     };
-    let output = shell_for(path)
+    let output = shell_for(path, environment)
         .args(["-c", r#"set -a; . "$0" >&2; exec /usr/bin/env -0"#])
         .arg(Path::new(".").join(path))
         .env_clear()

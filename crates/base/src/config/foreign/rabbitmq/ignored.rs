@@ -105,6 +105,7 @@ const HARMLESS_PARTS: &[(&[&str], &str)] = &[
        "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout", "connect_timeout",
        "connection_pool_size"],
      "Menzil manages these connections by itself"),
+    (&["anon_auth"], "a login always needs a password or a certificate"),
     (&["log"], "Menzil writes one log with one level"),
     (&["group_lookup_base"], "it is used only by queries for nested groups, which do not apply"),
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),

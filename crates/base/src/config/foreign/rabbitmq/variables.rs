@@ -77,10 +77,18 @@ pub(super) fn read(
 }
 
 pub(super) fn data_dir(environment: Environment<'_>) -> Option<PathBuf> {
-    let base = environment
-        .get("RABBITMQ_MNESIA_BASE")
-        .or_else(|| environment.get("RABBITMQ_MNESIA_DIR"))?;
-    Some(Path::new(base).join("menzil"))
+    let directory = |name| Some(Path::new(environment.get(name)?).join("menzil"));
+    let has_data = |directory: &PathBuf| directory.join("format").exists();
+    let in_base = directory("RABBITMQ_MNESIA_BASE");
+    let own = directory("RABBITMQ_MNESIA_DIR");
+    // Earlier releases preferred the base, and the image sets it to its volume.
+    let keeps_base = environment.get("MENZIL_DEFAULTS").is_some()
+        || (in_base.as_ref().is_some_and(has_data) && !own.as_ref().is_some_and(has_data));
+    if keeps_base {
+        in_base.or(own)
+    } else {
+        own.or(in_base)
+    }
 }
 
 /// The variable `RABBITMQ_{name}` as an entry, if it is set.
