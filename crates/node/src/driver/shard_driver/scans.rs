@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::ShardDriver;
 use crate::monitoring::queue_totals::QueueTotals;
-use crate::monitoring::views;
 
 const _: () = assert!(QUEUES_PER_SCAN == VIEW_PAGE_SLOTS);
 
@@ -131,7 +130,10 @@ impl ShardDriver {
         if kept.revision == revision {
             return kept.value;
         }
-        let mut names: Vec<_> = views::queues(self)
+        let mut names: Vec<_> = (0..)
+            .step_by(VIEW_PAGE_SLOTS)
+            .map_while(|from| self.inspect(|shard| shard.view_queues(from)))
+            .flatten()
             .map(|queue| queue.definition.name)
             .collect();
         names.sort_unstable_by(|a, b| a.as_bytes().cmp(b.as_bytes()));
