@@ -432,7 +432,7 @@ fn a_session_that_starts_above_its_limit_has_that_limit_after_a_grace_period() {
 }
 
 #[test]
-fn a_session_that_drops_the_newest_does_not_grow_in_a_grace_period() {
+fn a_session_that_drops_the_newest_grows_by_a_quarter_in_a_grace_period() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     settings.sessions.limit = SessionLimit::DropNewest;
@@ -442,10 +442,14 @@ fn a_session_that_drops_the_newest_does_not_grow_in_a_grace_period() {
     clients.leave(2, false);
     let world = &mut clients.world;
     world.shard.begin_bridge_backpressure(b"c2", "cloud");
-    for _ in 0..150 {
+    for _ in 0..100 {
         world.publish("amq.topic", "up", "x");
     }
-    world.shard.end_bridge_backpressure(b"c2");
-    world.publish("amq.topic", "up", "x");
-    assert_eq!(counts(world), (150, 1));
+    for round in 1..=2 {
+        world.shard.end_bridge_backpressure(b"c2");
+        for _ in 0..25 {
+            world.publish("amq.topic", "up", "x");
+        }
+        assert_eq!(counts(world), (125, 25 * (round - 1)));
+    }
 }

@@ -24,7 +24,7 @@ pub(super) struct GracePeriod {
     /// next publish would otherwise begin another.
     reviews_left: u32,
     acknowledged_count: u64,
-    /// Set if the session keeps what it has, but may not grow beyond its limits.
+    /// The size to which the limits are raised, or `None` if there are none.
     size_max: Option<SessionSize>,
 }
 
@@ -37,9 +37,7 @@ impl Shard {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: session.counters.acknowledged,
-                // An excess would stay for good, because only the oldest messages can be trimmed.
-                size_max: (session.settings.overflow != Overflow::DropHead)
-                    .then(|| size_of_session(&session)),
+                size_max: (!drops_oldest(&session)).then(|| self.size_with_margin()),
             };
             let current = self
                 .monitoring
@@ -54,6 +52,16 @@ impl Shard {
         self.update_limits_of_session(id);
     }
 
+    /// Only the oldest messages can be trimmed. A session that drops the newest keeps its excess, so it
+    /// may exceed its limits by only a quarter.
+    fn size_with_margin(&self) -> SessionSize {
+        let limits = &self.settings.sessions;
+        SessionSize {
+            count: limits.messages_max.saturating_add(limits.messages_max / 4),
+            bytes: limits.bytes_max.saturating_add(limits.bytes_max / 4),
+        }
+    }
+
     /// Grace periods are not stored. A bridge gets a new one. Any other session above its limits may
     /// have had one, so it keeps its messages while its client returns.
     pub(crate) fn renew_grace_period_after_start(&mut self, id: QueueId) {
@@ -66,7 +74,10 @@ impl Shard {
         let periods = &mut self.monitoring.blocks.grace_periods;
         if session.user == SessionOwner::bridge().encode() {
             self.begin_grace_period(id);
-        } else if queue.would_exceed_length_limit(0, 0) && periods.len() < RENEWED_PERIODS_MAX {
+        } else if drops_oldest(queue)
+            && queue.would_exceed_length_limit(0, 0)
+            && periods.len() < RENEWED_PERIODS_MAX
+        {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: 0,
@@ -149,4 +160,8 @@ fn size_of_session(session: &Queue) -> SessionSize {
         count: session.index.ready_count(),
         bytes: session.ready_size_for_limit(),
     }
+}
+
+fn drops_oldest(session: &Queue) -> bool {
+    session.settings.overflow == Overflow::DropHead
 }

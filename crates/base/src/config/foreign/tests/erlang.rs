@@ -189,7 +189,7 @@ fn a_restriction_that_cannot_apply_stops_the_start() {
         "[{rabbit, [{default_permissions, [<<\"a\">>]}]}].",
         "[{rabbitmq_management, [{tcp_config, [{ip, \"::1\"}, {odd, {1, 2, 3}}]}]}].",
         "[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]}]}, \
-          {rabbitmq_auth_backend_ldap, [{vhost_access_query, {constant, false}}]}].",
+          {rabbitmq_auth_backend_ldap, [{vhost_access_query, {in_group, \"cn=${vhost}\"}}]}].",
         "[{rabbitmq_mqtt, [{allow_anonymous, perhaps}]}].",
     ] {
         let error = load(&[("rabbitmq.conf", ""), ("advanced.config", terms)], "").unwrap_err();
