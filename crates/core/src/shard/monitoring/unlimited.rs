@@ -133,15 +133,18 @@ impl Shard {
     /// Suspends or restores the limits of a session. Their return drops nothing by itself.
     pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
         let blocks = &self.monitoring.blocks;
+        // An excess that cannot be trimmed would block the virtual host for good.
+        let could_fill_quota =
+            blocks.quota.is_some() && self.queues.by_id.inspect(id, drops_oldest) == Some(false);
         let floor = match blocks.grace_periods.get(&id) {
             _ if blocks.slow_bridges.contains_key(&id) => None,
-            Some(period) if period.reviews_left > 0 => period.size_max,
+            Some(period) if period.reviews_left > 0 && !could_fill_quota => period.size_max,
             Some(_) | None => Some(SessionSize::default()),
         };
         self.set_limits_of_session(id, floor);
     }
 
-    /// Suspends the limits again after all sessions have got new ones.
+    /// Decides again which limits are suspended, after a change of the limits or of the quota.
     pub(crate) fn keep_session_limits_suspended(&mut self) {
         let blocks = &self.monitoring.blocks;
         let bridges = blocks.slow_bridges.keys();
