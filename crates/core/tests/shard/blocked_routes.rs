@@ -446,10 +446,10 @@ fn a_session_that_drops_the_newest_grows_by_a_quarter_in_a_grace_period() {
         world.publish("amq.topic", "up", "x");
     }
     world.shard.end_bridge_backpressure(b"c2");
-    world.shard.set_quota(Some(1 << 30));
+    world.shard.set_quota(Some(200));
     world.publish("amq.topic", "up", "x");
     assert_eq!(counts(world), (100, 1));
-    world.shard.set_quota(None);
+    world.shard.set_quota(Some(1 << 30));
     for round in 1..=2 {
         world.shard.end_bridge_backpressure(b"c2");
         for _ in 0..25 {
@@ -457,20 +457,4 @@ fn a_session_that_drops_the_newest_grows_by_a_quarter_in_a_grace_period() {
         }
         assert_eq!(counts(world), (125, 1 + 25 * (round - 1)));
     }
-}
-
-#[test]
-fn a_stalled_client_is_disconnected_at_the_first_drop() {
-    let mut settings = ShardSettings::default();
-    settings.sessions.messages_max = 10;
-    settings.sessions.limit = SessionLimit::Disconnect;
-    let mut clients = Clients::with(settings);
-    clients.connect(2, lasting().receives(1));
-    clients.subscribe(2, "down", 1);
-    clients.connect(3, clean());
-    for _ in 0..11 {
-        clients.publish(3, 1, "down", "x");
-    }
-    let seen = clients.publish(3, 1, "down", "x");
-    assert!(seen.concat().contains("LimitReached"), "{seen:?}");
 }

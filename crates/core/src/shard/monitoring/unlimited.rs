@@ -133,15 +133,26 @@ impl Shard {
     /// Suspends or restores the limits of a session. Their return drops nothing by itself.
     pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
         let blocks = &self.monitoring.blocks;
-        // An excess that cannot be trimmed would block the virtual host for good.
-        let could_fill_quota =
-            blocks.quota.is_some() && self.queues.by_id.inspect(id, drops_oldest) == Some(false);
         let floor = match blocks.grace_periods.get(&id) {
             _ if blocks.slow_bridges.contains_key(&id) => None,
-            Some(period) if period.reviews_left > 0 && !could_fill_quota => period.size_max,
+            Some(period) if period.reviews_left > 0 && !self.could_fill_quota(id) => {
+                period.size_max
+            }
             Some(_) | None => Some(SessionSize::default()),
         };
         self.set_limits_of_session(id, floor);
+    }
+
+    /// An excess that cannot be trimmed would block the virtual host for good. A session that is half
+    /// full can grow to two and a half times its size.
+    fn could_fill_quota(&self, id: QueueId) -> bool {
+        let Some(quota) = self.quota_usage() else {
+            return false;
+        };
+        let could_fill = |session: &Queue| {
+            !drops_oldest(session) && session.ready_size_for_limit() * 5 / 2 >= quota.bytes_max
+        };
+        self.queues.by_id.inspect(id, could_fill) == Some(true)
     }
 
     /// Decides again which limits are suspended, after a change of the limits or of the quota.

@@ -326,12 +326,6 @@ impl Queues {
 }
 
 impl Sessions {
-    /// Whether a client must be disconnected because its session has refused a message.
-    #[inline]
-    pub(crate) fn has_pending_disconnects(&self) -> bool {
-        !self.pending_disconnects.is_empty()
-    }
-
     /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
     /// are unique, and that the subscription tree holds all subscriptions.
     pub(crate) fn check_invariants(
