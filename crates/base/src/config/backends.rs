@@ -172,8 +172,8 @@ pub struct LdapSettings {
     pub bind_password: Option<String>,
     /// File with that password, instead of `bind_password`.
     pub bind_password_file: Option<PathBuf>,
-    /// Who searches for groups if there is no `group_bind_dn`: `as_user` or `anon`. Default: whoever
-    /// searches for users.
+    /// The bind for group searches if there is no `group_bind_dn`: `as_user` or `anon`. Default: the
+    /// same as for user searches.
     pub group_bind: Option<String>,
     /// DN for the searches for groups.
     pub group_bind_dn: Option<String>,
