@@ -18,6 +18,7 @@ impl Shard {
         // Usually there is no work: a message delivered on the fast path schedules no queue.
         let has_work = !self.queues.scheduled_queues.is_empty()
             || !self.queues.newly_retained.is_empty()
+            || self.sessions.has_pending_disconnects()
             || self.dead_letter_state.has_pending_work();
         if has_work {
             self.replay_matcher().match_newly_retained_messages(cx);

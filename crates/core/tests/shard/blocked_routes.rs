@@ -1,8 +1,8 @@
 //! Which publishes would reach a blocked backlog.
 
 use menzil_core::{
-    BacklogReview, Body, Pressure, PublishRef, SessionLimit, SessionQueueLimits, ShardSettings,
-    Stage, TopicPublish, Weights,
+    BacklogReview, Body, Pressure, PublishRef, SessionLimit, SessionOwner, SessionQueueLimits,
+    ShardSettings, Stage, TopicPublish, Weights,
 };
 use menzil_model::{ConnectionId, Properties, Table};
 
@@ -432,7 +432,7 @@ fn a_session_that_starts_above_its_limit_has_that_limit_after_a_grace_period() {
 }
 
 #[test]
-fn a_session_that_drops_the_newest_grows_by_a_quarter_in_a_grace_period() {
+fn a_session_that_drops_the_newest_gets_no_grace_period() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 100;
     settings.sessions.limit = SessionLimit::DropNewest;
@@ -442,19 +442,60 @@ fn a_session_that_drops_the_newest_grows_by_a_quarter_in_a_grace_period() {
     clients.leave(2, false);
     let world = &mut clients.world;
     world.shard.begin_bridge_backpressure(b"c2", "cloud");
-    for _ in 0..100 {
+    for _ in 0..110 {
         world.publish("amq.topic", "up", "x");
     }
     world.shard.end_bridge_backpressure(b"c2");
-    world.shard.set_quota(Some(200));
     world.publish("amq.topic", "up", "x");
-    assert_eq!(counts(world), (100, 1));
-    world.shard.set_quota(Some(1 << 30));
-    for round in 1..=2 {
-        world.shard.end_bridge_backpressure(b"c2");
-        for _ in 0..25 {
-            world.publish("amq.topic", "up", "x");
-        }
-        assert_eq!(counts(world), (125, 1 + 25 * (round - 1)));
+    assert_eq!(counts(world), (110, 1));
+}
+
+#[test]
+fn the_publishers_of_a_bridge_wait_for_its_task_after_a_start() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 100;
+    let mut clients = Clients::with(settings);
+    let mut connect = lasting();
+    connect.user = SessionOwner::bridge().encode();
+    clients.connect(2, connect);
+    clients.subscribe(2, "up", 1);
+    clients.leave(2, false);
+    let world = &mut clients.world;
+    for _ in 0..90 {
+        world.publish("amq.topic", "up", "x");
     }
+    let waits = |world: &mut World| is_blocked(world, "amq.topic", "up", &Table::empty());
+    for has_task in [false, true] {
+        world.restart();
+        review(world, 29);
+        assert!(waits(world));
+        if has_task {
+            world.shard.begin_bridge_backpressure(b"c2", "cloud");
+        }
+        review(world, 1);
+        assert_eq!(waits(world), has_task);
+    }
+}
+
+#[test]
+fn a_full_session_disconnects_its_client_unless_that_is_catching_up() {
+    let mut settings = ShardSettings::default();
+    settings.sessions.messages_max = 10;
+    settings.sessions.limit = SessionLimit::Disconnect;
+    let mut clients = Clients::with(settings);
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe(2, "down", 1);
+    clients.connect(3, clean());
+    let disconnects = |clients: &mut Clients| {
+        let seen = clients.publish(3, 1, "down", "x");
+        seen.concat().contains("LimitReached")
+    };
+    assert_eq!((0..20).position(|_| disconnects(&mut clients)), Some(11));
+
+    let mut packet_id = packet(&clients.connect_as(4, "c2", lasting().receives(1)));
+    for _ in 0..10 {
+        assert!(!disconnects(&mut clients) && !disconnects(&mut clients));
+        packet_id = packet(&clients.puback(4, packet_id));
+    }
+    assert!(disconnects(&mut clients) || disconnects(&mut clients));
 }

@@ -27,6 +27,7 @@ pub(crate) struct Connect {
     expiry: u32,
     receive_max: u16,
     will: Option<Box<Will>>,
+    pub(crate) user: menzil_model::Name,
 }
 
 pub(crate) fn clean() -> Connect {
@@ -35,6 +36,7 @@ pub(crate) fn clean() -> Connect {
         expiry: 0,
         receive_max: 20,
         will: None,
+        user: name("guest"),
     }
 }
 
@@ -178,7 +180,7 @@ impl Clients {
         let open = SessionOpen {
             repeats_refused: false,
             client_id: Bytes::copy_from_slice(id.as_bytes()),
-            user: name("guest"),
+            user: connect.user,
             clean_start: connect.clean,
             expiry: connect.expiry,
             receive_max: connect.receive_max,

@@ -242,6 +242,7 @@ impl Shard {
                 u64::from(tracked.is_some_and(|own| own.is_new && !own.growth.is_drained));
         }
         if next.is_none() {
+            self.review_bridges_without_task();
             self.review_grace_periods();
         }
         let has_bridge_with_room = self.has_slow_bridge_with_room();
@@ -472,7 +473,6 @@ impl Shard {
             (Quota::new(max, used_bytes), reason.into())
         });
         blocks.ended_count += u64::from(previous.is_some_and(|usage| usage.is_reached));
-        self.keep_session_limits_suspended();
         self.monitoring.update_flags();
     }
 

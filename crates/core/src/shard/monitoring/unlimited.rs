@@ -1,9 +1,10 @@
 //! Suspends the limits of an MQTT session whose backlog is not its client's fault (ADR 0022).
 //!
-//! The acknowledgements of a throttled client are behind its publishes, and the task of a bridge starts
-//! after its virtual host. Such a session drops nothing for a *grace period*, and neither does that of a
+//! The acknowledgements of a throttled client are behind its publishes, and a bridge may have lost its
+//! connection only briefly. Such a session drops nothing for a *grace period*, and neither does that of a
 //! slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
-//! so the end of a grace period does.
+//! so the end of a grace period does. Only the oldest messages can be trimmed, so a session that drops
+//! the newest gets no grace period.
 
 use menzil_model::QueueId;
 
@@ -32,12 +33,13 @@ impl Shard {
     /// Begins a grace period for a session that is more than half full and has none.
     pub(crate) fn begin_grace_period(&mut self, id: QueueId) {
         if let Some(session) = self.queues.by_id.get_or_copy(&id)
+            && drops_oldest(&session)
             && self.is_fuller_than(&session, 50)
         {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: session.counters.acknowledged,
-                size_max: (!drops_oldest(&session)).then(|| self.size_with_margin()),
+                size_max: None,
             };
             let current = self
                 .monitoring
@@ -52,18 +54,8 @@ impl Shard {
         self.update_limits_of_session(id);
     }
 
-    /// Only the oldest messages can be trimmed. A session that drops the newest keeps its excess, so it
-    /// may exceed its limits by only a quarter.
-    fn size_with_margin(&self) -> SessionSize {
-        let limits = &self.settings.sessions;
-        SessionSize {
-            count: limits.messages_max.saturating_add(limits.messages_max / 4),
-            bytes: limits.bytes_max.saturating_add(limits.bytes_max / 4),
-        }
-    }
-
-    /// Grace periods are not stored. A bridge gets a new one. Any other session above its limits may
-    /// have had one, so it keeps its messages while its client returns.
+    /// Grace periods are not stored. A session above its limits may have had one, so it keeps its
+    /// messages while its client returns. The publishers of a bridge wait for its task.
     pub(crate) fn renew_grace_period_after_start(&mut self, id: QueueId) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
@@ -71,19 +63,18 @@ impl Shard {
         let Some(session) = queue.role.session() else {
             return;
         };
-        let periods = &mut self.monitoring.blocks.grace_periods;
+        let has_room = self.monitoring.blocks.grace_periods.len() < RENEWED_PERIODS_MAX;
         if session.user == SessionOwner::bridge().encode() {
-            self.begin_grace_period(id);
-        } else if drops_oldest(queue)
-            && queue.would_exceed_length_limit(0, 0)
-            && periods.len() < RENEWED_PERIODS_MAX
-        {
+            if self.is_fuller_than(queue, 50) {
+                self.await_bridge_task(id);
+            }
+        } else if drops_oldest(queue) && queue.would_exceed_length_limit(0, 0) && has_room {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: 0,
                 size_max: Some(size_of_session(queue)),
             };
-            periods.insert(id, period);
+            self.monitoring.blocks.grace_periods.insert(id, period);
             self.update_limits_of_session(id);
         }
     }
@@ -135,27 +126,13 @@ impl Shard {
         let blocks = &self.monitoring.blocks;
         let floor = match blocks.grace_periods.get(&id) {
             _ if blocks.slow_bridges.contains_key(&id) => None,
-            Some(period) if period.reviews_left > 0 && !self.could_fill_quota(id) => {
-                period.size_max
-            }
+            Some(period) if period.reviews_left > 0 => period.size_max,
             Some(_) | None => Some(SessionSize::default()),
         };
         self.set_limits_of_session(id, floor);
     }
 
-    /// An excess that cannot be trimmed would block the virtual host for good. A session that is half
-    /// full can grow to two and a half times its size.
-    fn could_fill_quota(&self, id: QueueId) -> bool {
-        let Some(quota) = self.quota_usage() else {
-            return false;
-        };
-        let could_fill = |session: &Queue| {
-            !drops_oldest(session) && session.ready_size_for_limit() * 5 / 2 >= quota.bytes_max
-        };
-        self.queues.by_id.inspect(id, could_fill) == Some(true)
-    }
-
-    /// Decides again which limits are suspended, after a change of the limits or of the quota.
+    /// Suspends the limits again after all sessions have got new ones.
     pub(crate) fn keep_session_limits_suspended(&mut self) {
         let blocks = &self.monitoring.blocks;
         let bridges = blocks.slow_bridges.keys();

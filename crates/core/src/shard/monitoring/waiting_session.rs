@@ -15,6 +15,11 @@ use super::passage::PublishBlock;
 use crate::queue::Queue;
 use crate::shard::Shard;
 
+/// How long the publishers of a bridge wait for its task after a start, which is about three seconds.
+/// A bridge that is paused or removed has none.
+const TASK_REVIEWS: u32 = 30;
+const UNNAMED_BRIDGE: &str = "the session of an MQTT bridge";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WaitingSession {
     /// The backlog that causes the wait, or `None` for the quota.
@@ -31,6 +36,8 @@ pub(super) struct SlowBridge {
     /// The session's length at the beginning. It may be full after an outage, and publishers must not wait
     /// until a slow link has carried a quarter of it.
     initial_count: u64,
+    /// After a start, the reviews for which the bridge's task is still awaited.
+    reviews_left: Option<u32>,
 }
 
 impl Shard {
@@ -44,27 +51,37 @@ impl Shard {
     /// would drop messages.
     #[doc(hidden)]
     pub fn begin_bridge_backpressure(&mut self, client_id: &[u8], name: &str) {
+        let Some(id) = self.session_id(client_id) else {
+            return;
+        };
+        let current = self.monitoring.blocks.slow_bridges.get(&id);
+        if current.is_none_or(|bridge| bridge.reviews_left.is_some()) {
+            self.add_slow_bridge(id, &format!("the session of MQTT bridge '{name}'"), None);
+        }
+    }
+
+    /// Makes the publishers of a bridge wait from a start, because its task starts after they return.
+    pub(super) fn await_bridge_task(&mut self, id: QueueId) {
+        self.add_slow_bridge(id, UNNAMED_BRIDGE, Some(TASK_REVIEWS));
+    }
+
+    fn add_slow_bridge(&mut self, id: QueueId, description: &str, reviews_left: Option<u32>) {
         let reason = |bridge: &str| {
             block_reason(format!(
                 "{bridge} is full, because the other broker is blocked or too slow"
             ))
         };
-        let Some(id) = self.session_id(client_id) else {
-            return;
-        };
         let initial_count = self
             .queues
             .by_id
             .inspect(id, |session| session.index.ready_count());
-        self.monitoring
-            .blocks
-            .slow_bridges
-            .entry(id)
-            .or_insert_with(|| SlowBridge {
-                initial_count: initial_count.unwrap_or_default(),
-                reason: reason("the session of an MQTT bridge"),
-                full_reason: reason(&format!("the session of MQTT bridge '{name}'")),
-            });
+        let bridge = SlowBridge {
+            reason: reason(UNNAMED_BRIDGE),
+            full_reason: reason(description),
+            initial_count: initial_count.unwrap_or_default(),
+            reviews_left,
+        };
+        self.monitoring.blocks.slow_bridges.insert(id, bridge);
         self.monitoring.update_flags();
         self.update_limits_of_session(id);
     }
@@ -73,10 +90,28 @@ impl Shard {
     #[doc(hidden)]
     pub fn end_bridge_backpressure(&mut self, client_id: &[u8]) {
         if let Some(id) = self.session_id(client_id) {
-            self.monitoring.blocks.end_bridge_backpressure(id);
-            self.monitoring.update_flags();
-            self.monitoring.blocks.grace_periods.remove(&id);
-            self.begin_grace_period(id);
+            self.remove_slow_bridge(id);
+        }
+    }
+
+    fn remove_slow_bridge(&mut self, id: QueueId) {
+        self.monitoring.blocks.end_bridge_backpressure(id);
+        self.monitoring.update_flags();
+        self.monitoring.blocks.grace_periods.remove(&id);
+        self.begin_grace_period(id);
+    }
+
+    /// Counts one review, and stops waiting for the tasks that have not started in time.
+    pub(super) fn review_bridges_without_task(&mut self) {
+        let mut ended = Vec::new();
+        for (id, bridge) in &mut self.monitoring.blocks.slow_bridges {
+            bridge.reviews_left = bridge.reviews_left.map(|count| count.saturating_sub(1));
+            if bridge.reviews_left == Some(0) {
+                ended.push(*id);
+            }
+        }
+        for id in ended {
+            self.remove_slow_bridge(id);
         }
     }
 
@@ -169,7 +204,7 @@ impl Shard {
     }
 
     /// Whether a session holds more than this share of what a limit of sessions allows.
-    pub(super) fn is_fuller_than(&self, session: &Queue, percent: u64) -> bool {
+    pub(crate) fn is_fuller_than(&self, session: &Queue, percent: u64) -> bool {
         let limits = &self.settings.sessions;
         session.index.ready_count() * 100 > limits.messages_max.saturating_mul(percent)
             || session.ready_size_for_limit() * 100 > limits.bytes_max.saturating_mul(percent)

@@ -172,9 +172,20 @@ impl AdmissionChecker<'_> {
             1,
         );
         let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
-        if disconnects && let Some(client) = client {
+        if disconnects
+            && let Some(client) = client
+            && !self.is_catching_up(target, client)
+        {
             self.sessions.pending_disconnects.push(client.connection);
         }
+    }
+
+    fn is_catching_up(&self, target: &SessionTarget, client: SessionConnection) -> bool {
+        let Some(end) = self.sessions.backlog_ends.get(&client.connection) else {
+            return false;
+        };
+        let queue = self.queues.by_id.get_by_slot(target.slot, target.session);
+        queue.is_some_and(|queue| queue.next_delivery_sequence() < *end)
     }
 }
 

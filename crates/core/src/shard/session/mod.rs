@@ -166,6 +166,9 @@ pub(crate) struct Sessions {
     presence_events: Vec<PresenceEvent>,
     /// Connections to close because their sessions exceeded a limit.
     pending_disconnects: Vec<ConnectionId>,
+    /// For each client that has connected to a half-full session, the end of that backlog. A limit does
+    /// not disconnect it before, because it could then never catch up.
+    backlog_ends: Map<ConnectionId, menzil_model::Sequence>,
     /// The journal index of the last record that ended a session. Every CONNACK waits for its
     /// commit, because a CONNACK may report that the session is not present.
     ended_index: u64,
@@ -326,6 +329,12 @@ impl Queues {
 }
 
 impl Sessions {
+    /// Whether a client must be disconnected because its session has refused a message.
+    #[inline]
+    pub(crate) fn has_pending_disconnects(&self) -> bool {
+        !self.pending_disconnects.is_empty()
+    }
+
     /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
     /// are unique, and that the subscription tree holds all subscriptions.
     pub(crate) fn check_invariants(

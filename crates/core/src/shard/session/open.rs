@@ -123,6 +123,13 @@ impl Shard {
                 repeats_refused,
             });
         }
+        if self.settings.sessions.limit == super::SessionLimit::Disconnect
+            && let Some(queue) = self.queues.by_id.get(&session_ref.id)
+            && self.is_fuller_than(queue, 50)
+        {
+            let end = queue.sequence_for_new_message(0, 0, 0);
+            self.sessions.backlog_ends.insert(connection, end);
+        }
     }
 
     pub(super) fn start_session_deliveries(&mut self, id: QueueId) {
@@ -259,6 +266,7 @@ impl Shard {
         let is_interrupted = self.clients.is_closed_by_broker(connection);
         self.drop_connection(cx, connection);
         self.sessions.resent.remove(&connection);
+        self.sessions.backlog_ends.remove(&connection);
 
         let expiry_max = self.settings.sessions.expiry_max;
         let Some(session) = self.queues.session_mut(session_ref) else {
