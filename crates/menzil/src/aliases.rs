@@ -3,7 +3,7 @@
 mod claim;
 mod daemon;
 mod launcher;
-mod mosquitto;
+pub(crate) mod mosquitto;
 mod plugins;
 pub(crate) mod rabbitmq_server;
 mod rabbitmqadmin;

@@ -5,14 +5,17 @@ use std::net::SocketAddr;
 use menzil_server::config::{self, Flag, LogLevel, Sources};
 use menzil_server::{Ready, Server};
 
-use crate::aliases::Launcher;
+use crate::aliases::{Launcher, mosquitto};
 use crate::cli::ServerArguments;
 use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
     menzil_server::exit_on_early_signal().map_err(Failure::new)?;
     menzil_server::ignore_user_signals().map_err(Failure::new)?;
-    let sources = launcher.with_defaults(setting_sources(arguments)?);
+    let mut sources = launcher.with_defaults(setting_sources(arguments)?);
+    if !arguments.print_config {
+        mosquitto::data_dir::claim(&mut sources);
+    }
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         // Validate the settings that are otherwise checked only when the server starts.
@@ -144,7 +147,7 @@ pub(crate) fn configured_data_dir() -> Result<std::path::PathBuf, String> {
         ..Sources::default()
     };
     let settings = config::load(&sources).map_err(|error| error.to_string())?;
-    Ok(settings.data_dir)
+    Ok(mosquitto::data_dir::find(&sources).unwrap_or(settings.data_dir))
 }
 
 fn environment() -> Vec<(String, String)> {

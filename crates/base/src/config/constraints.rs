@@ -35,6 +35,7 @@ impl Settings {
         self.check_options()?;
         self.check_transport()?;
         self.check_tls()?;
+        self.check_unverified_backends()?;
         // Building the ingest rules and the listeners validates them. The results are not needed
         // here.
         self.all_ingest_rules()
@@ -45,6 +46,24 @@ impl Settings {
     }
 
     /// Checks that the limits on partly received messages leave room for the largest message.
+    fn check_unverified_backends(&self) -> Result<(), SettingError> {
+        let tables = ["ldap", "auth_http", "oauth2", "definitions_tls"];
+        match self
+            .auth_unverified
+            .iter()
+            .find(|name| !tables.contains(&name.as_str()))
+        {
+            Some(name) => Err(SettingError::new(
+                "auth_unverified",
+                format!(
+                    "auth_unverified has the unknown name {name:?}; use {}",
+                    tables.join(", ")
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+
     fn check_assembly_limits(&self) -> Result<(), SettingError> {
         let connection_limit = self.assembling_bytes_per_connection;
         let node_limit = self.assembling_bytes_per_node;

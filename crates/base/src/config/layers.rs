@@ -59,7 +59,9 @@ impl Sources {
         }
     }
 
-    fn explicit_file(&self) -> Option<PathBuf> {
+    /// Returns the settings file that a flag or `MENZIL_CONFIG` names.
+    #[doc(hidden)]
+    pub fn explicit_file(&self) -> Option<PathBuf> {
         let variable = Environment(&self.environment).get("MENZIL_CONFIG");
         self.file.clone().or_else(|| variable.map(PathBuf::from))
     }

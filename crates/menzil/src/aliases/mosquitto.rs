@@ -1,6 +1,6 @@
 //! `mosquitto`: the server with mosquitto's flags.
 
-mod data_dir;
+pub(crate) mod data_dir;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use menzil_base::text_file::Text;
 
-use self::data_dir::Choice;
 use super::{Launcher, daemon};
 use crate::cli::ServerArguments;
 use crate::{Failure, server};
@@ -54,15 +53,11 @@ pub(super) fn run() -> Result<(), Failure> {
         ..Launcher::default()
     };
     let server_arguments = arguments.to_server_arguments();
-    if let Some(file) = &arguments.config_file {
-        let reason = match data_dir::choose(file, &server_arguments) {
-            Choice::Usual => return server::run(&server_arguments, &launcher),
-            Choice::Other(directory) => {
-                launcher.default_variables =
-                    vec![("MENZIL_DATA_DIR", directory.display().to_string())];
-                return server::run(&server_arguments, &launcher);
-            }
-            Choice::Temporary { reason } => reason,
+    if arguments.config_file.is_some() {
+        let sources = server::setting_sources(&server_arguments)?;
+        let reason = (!arguments.test_config).then(|| data_dir::reason_for_temporary(&sources));
+        let Some(reason) = reason.flatten() else {
+            return server::run(&server_arguments, &launcher);
         };
         let data = data_dir::temporary()?;
         warn(&format!(

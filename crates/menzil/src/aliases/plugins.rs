@@ -184,7 +184,7 @@ impl Arguments {
 
         let changed: Vec<_> = before.changed_listeners(&after).collect();
         // An earlier change of the file may not have reached the server.
-        let running = if self.offline {
+        let running = if self.offline || !self.names_local_server() {
             None
         } else {
             reload_local_server()?
@@ -212,6 +212,18 @@ impl Arguments {
         let value = json!({"mode": mode, "enabled": added, "disabled": removed, "set": names});
         self.print_result(&value, &text);
         Ok(())
+    }
+
+    /// Whether `--node` is missing, or names the running local server.
+    fn names_local_server(&self) -> bool {
+        let node = self
+            .node
+            .clone()
+            .or_else(super::rabbitmq_server::default_node);
+        node.is_none_or(|node| {
+            let words = ["--silent", "--node", &node, "check_running"].map(Into::into);
+            super::rabbitmqctl("rabbitmqctl", words.into()).is_ok()
+        })
     }
 
     fn print_list(&self, list: &List, enabled: &EnabledPlugins) -> Result<(), Failure> {

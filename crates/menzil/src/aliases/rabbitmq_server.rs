@@ -54,7 +54,8 @@ pub(super) fn run(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
         && let Some(directory) = owner.claim_or_move_aside(&usual, |_| false)
     {
         let variable = ("MENZIL_DATA_DIR", directory.display().to_string());
-        launcher.default_variables.push(variable);
+        let marker = (RabbitMqVariables::FURTHER_NODE_VARIABLE, "1".to_owned());
+        launcher.default_variables.extend([variable, marker]);
     }
     server::run(&arguments.server, &launcher)
 }

@@ -325,6 +325,30 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
         assert third.listeners["data"] == f"{sh.folder}/db/menzil-old%2Fa.db"
 
 
+def test_menzil_server_keeps_to_the_owner_of_a_data_directory_and_follows_a_reload(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    sh.env |= {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_AMQP": "off", "MENZIL_HTTP": "off", "MENZIL_METRICS": "off",
+               "MENZIL_READY_LINE": "Started"}
+
+    def write(name, location):
+        (sh.folder / location).mkdir(exist_ok=True)
+        (sh.folder / f"{name}.conf").write_text(
+            f"persistence true\npersistence_location {sh.folder}/{location}\npersistence_file {name}.db\n")
+
+    def server(name):
+        return sh.server(f"menzil server --config {name}.conf", "Started")
+
+    for name in "ab":
+        write(name, "old")
+    with server("a"), server("b"):
+        for name in "ab":
+            sh(f"env MENZIL_CONFIG={name}.conf menzil ctl add_vhost of-{name}")
+        write("a", "new")
+        sh("menzil ctl --data-dir old/menzil reload")
+    with server("a"):
+        assert sh("env MENZIL_CONFIG=a.conf menzil ctl -s list_vhosts").split() == ["/", "of-a"]
+
+
 def test_each_node_name_has_its_own_data_and_commands(sh):
     del sh.env["MENZIL_DATA_DIR"]
     only_amqp(sh)
@@ -333,6 +357,8 @@ def test_each_node_name_has_its_own_data_and_commands(sh):
         assert (sh.folder / "pid").read_text() == str(rabbit.pid)
         for command in "rabbitmqctl -n hare", "env RABBITMQ_NODENAME=hare rabbitmqctl":
             sh(f"{command} add_vhost of-hare", 69)
+        for name, mode in ("rabbit", "online"), ("hare", "offline"), ("rabbit@192.0.2.1", "offline"):
+            assert json.loads(sh(f"rabbitmq-plugins -n {name} --formatter json enable rabbitmq_shovel"))["mode"] == mode
         with sh.server("env RABBITMQ_NODENAME=hare rabbitmq-server", "Server startup complete") as hare:
             assert hare.listeners["data"] == f"{sh.folder}/m/menzil-hare"
             sh(f"env RABBITMQ_MNESIA_BASE={sh.folder}/m rabbitmqctl -n hare add_vhost of-hare")

@@ -157,7 +157,7 @@ pub fn mosquitto_persistence_file(path: &Path) -> Result<Option<String>, ConfigE
         {
             name.rsplit('/').next()
         }
-        name => name.map(|name| name.trim_start_matches("./")),
+        name => name.map(|name| name.trim_start_matches("./").trim_start_matches('/')),
     };
     Ok(has_persistence.then(|| name.unwrap_or("mosquitto.db").to_owned()))
 }

@@ -190,6 +190,8 @@ pub struct RabbitMqVariables {
 impl RabbitMqVariables {
     /// `rabbitmq-server` sets this to the directory in which RabbitMQ's packages store their data.
     pub const PACKAGE_VARIABLE: &str = "_MENZIL_RABBITMQ_HOME";
+    /// Is set if another node has the usual data directory, and so probably the default ports too.
+    pub const FURTHER_NODE_VARIABLE: &str = "_MENZIL_IS_FURTHER_NODE";
     /// Is set if a command reads the variables, and not the server.
     pub const COMMAND_VARIABLE: &str = "_MENZIL_IS_COMMAND";
 
@@ -266,6 +268,12 @@ pub(in crate::config) fn translate(
 
     let plugins_file = plugins_path(path, environment);
     let mut enabled = plugins::read(&plugins_file)?;
+    if environment
+        .get(RabbitMqVariables::FURTHER_NODE_VARIABLE)
+        .is_some()
+    {
+        enabled.get_or_insert_default();
+    }
     if let Some(enabled) = &mut enabled {
         let added = environment
             .get("RABBITMQ_ENABLED_PLUGINS")

@@ -622,3 +622,18 @@ fn rabbitmq_env_conf_has_the_same_effect_with_and_without_a_shell() {
         );
     }
 }
+
+#[test]
+fn a_further_node_has_no_plugins_by_default() {
+    let files = [("rabbitmq.conf", "")];
+    let (settings, _) = load(&files, "_MENZIL_IS_FURTHER_NODE=1").unwrap();
+    let (expected, _) = load(&[files[0], ("enabled_plugins", "[].")], "").unwrap();
+    assert_eq!(settings, expected);
+    assert_ne!(settings, load(&files, "").unwrap().0);
+}
+
+#[test]
+fn a_misspelt_unverified_backend_is_refused() {
+    let error = load(&[], "MENZIL_AUTH_UNVERIFIED=lpad").unwrap_err();
+    assert!(error.contains("use ldap, auth_http"), "{error}");
+}

@@ -1,4 +1,4 @@
-//! Chooses the data directory of the command `mosquitto`.
+//! Chooses the data directory of a `mosquitto.conf`.
 //!
 //! With persistence, the data belongs to the `persistence_file`. Without it, mosquitto stores nothing, so
 //! it starts anywhere and beside any other instance. Menzil stores its data even then, if it can, and
@@ -10,54 +10,89 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use menzil_base::config;
+use menzil_base::config::{self, FileKind, Sources};
 use tempfile::TempDir;
 
+use crate::Failure;
 use crate::aliases::claim::{Owner, PRIVATE_MODE};
-use crate::cli::ServerArguments;
-use crate::{Failure, server};
 
+const DATA_DIR_VARIABLE: &str = "MENZIL_DATA_DIR";
 /// The kind of owner for a broker without persistence.
 const CONFIGURATION: &str = "configuration";
 /// How long another server in the same data directory may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a configuration file keeps its data.
-pub(super) enum Choice {
-    Usual,
-    /// The usual directory has the data of another broker.
-    Other(PathBuf),
-    Temporary {
-        reason: String,
-    },
+/// A `mosquitto.conf` that selects its data directory itself.
+struct Configuration {
+    /// The canonical path.
+    file: String,
+    /// `None` without persistence.
+    persistence_file: Option<String>,
+    usual_directory: PathBuf,
 }
 
-/// Claims a data directory for `file`. Any other problem is left to the server to report.
-pub(super) fn choose(file: &Path, arguments: &ServerArguments) -> Choice {
-    let is_chosen = std::env::var_os("MENZIL_DATA_DIR").is_some_and(|value| !value.is_empty());
-    if !is_chosen
-        && !arguments.print_config
-        && file.is_file()
-        && let Ok(file) = file.canonicalize()
-        && let Ok(persistence_file) = config::mosquitto_persistence_file(&file)
-        && let Ok(sources) = server::setting_sources(arguments)
-        && let Ok(settings) = config::load(&sources)
-    {
-        let file = file.to_string_lossy();
-        let own_file = Owner::new(CONFIGURATION, &file, &file);
-        return match persistence_file {
-            // A file that turns persistence on or renames its `persistence_file` keeps its data.
-            Some(name) => Owner::new("persistence_file", &name, &file)
-                .claim_or_move_aside(&settings.data_dir, |owner| owner.file == file)
-                .map_or(Choice::Usual, Choice::Other),
-            None => reason_for_temporary(&settings.data_dir, &own_file)
-                .map_or(Choice::Usual, |reason| Choice::Temporary { reason }),
-        };
+impl Configuration {
+    /// Any problem is left to the server to report.
+    fn read(sources: &Sources) -> Option<Self> {
+        let is_variable =
+            |variable: &(String, String)| variable.0 == DATA_DIR_VARIABLE && !variable.1.is_empty();
+        let is_chosen = sources.environment.iter().any(is_variable)
+            || sources.flags.iter().any(|flag| flag.key == "data_dir");
+        let file = sources.explicit_file()?.canonicalize().ok()?;
+        // A pipe can be read only once.
+        if is_chosen || !file.is_file() || sources.file_kind() == FileKind::Other {
+            return None;
+        }
+        Some(Self {
+            persistence_file: config::mosquitto_persistence_file(&file).ok()?,
+            usual_directory: config::load(sources).ok()?.data_dir,
+            file: file.to_string_lossy().into_owned(),
+        })
     }
-    Choice::Usual
+
+    fn persistent_owner(&self) -> Option<Owner> {
+        Some(Owner::new(
+            "persistence_file",
+            self.persistence_file.as_ref()?,
+            &self.file,
+        ))
+    }
 }
 
-fn reason_for_temporary(directory: &Path, own_file: &Owner) -> Option<String> {
+/// Claims the data directory of a `mosquitto.conf` with persistence, and selects another if that belongs
+/// to another broker.
+pub(crate) fn claim(sources: &mut Sources) {
+    if let Some(configuration) = Configuration::read(sources)
+        && let Some(owner) = configuration.persistent_owner()
+        // A file that turns persistence on or renames its `persistence_file` keeps its data.
+        && let Some(directory) = owner.claim_or_move_aside(&configuration.usual_directory, |other| other.file == owner.file)
+    {
+        let variable = (
+            DATA_DIR_VARIABLE.to_owned(),
+            directory.display().to_string(),
+        );
+        sources.environment.push(variable);
+    }
+}
+
+/// Returns the data directory of a `mosquitto.conf` with persistence, and changes nothing.
+pub(crate) fn find(sources: &Sources) -> Option<PathBuf> {
+    let configuration = Configuration::read(sources)?;
+    Some(
+        configuration
+            .persistent_owner()?
+            .directory(&configuration.usual_directory),
+    )
+}
+
+/// Claims the data directory of a `mosquitto.conf` without persistence, or says why it cannot be used.
+pub(super) fn reason_for_temporary(sources: &Sources) -> Option<String> {
+    let configuration = Configuration::read(sources)?;
+    if configuration.persistence_file.is_some() {
+        return None;
+    }
+    let directory = &configuration.usual_directory;
+    let own_file = &Owner::new(CONFIGURATION, &configuration.file, &configuration.file);
     let name = directory.display();
     // A file that no longer exists may be this one under an earlier name.
     let is_gone =

@@ -94,7 +94,7 @@ impl Queries {
             }
         };
         let Some(dn) = dn else { return Ok(None) };
-        if !self.settings.groups.is_empty()
+        if (!self.settings.groups.is_empty() || self.settings.group_bind_dn.is_some())
             && !self.bind_for_groups(connection, &dn, credential).await?
         {
             return Ok(None);
