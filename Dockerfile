@@ -2,7 +2,7 @@
 ARG BASE=debian:bookworm-slim
 # The stage `files` runs commands in this image, so it must be one that the building machine can run.
 ARG NATIVE_BASE=debian:bookworm-slim
-ARG RUST=rust:1.95-bookworm
+ARG RUST=rust:1.100-bookworm
 
 FROM ${NATIVE_BASE} AS files
 RUN [ -e /etc/ssl/certs/ca-certificates.crt ] \

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 150
     env:
       PLATFORMS: ${{ matrix.platform }}
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v5
         with:

@@ -168,9 +168,7 @@ impl ClusterStatus {
                 |report| report.alarms.clone(),
             ),
             usage: report.and_then(|report| report.usage),
-            listeners: report
-                .map(|report| report.listeners.clone())
-                .unwrap_or_default(),
+            listeners: report.map_or_default(|report| report.listeners.clone()),
             leaders: vhosts.clone().filter(|vhost| vhost.is_led_by(name)).count(),
             replicas: vhosts.filter(|vhost| vhost.has_replica_on(name)).count(),
             lag_entries: lags.max().copied().unwrap_or(0),

@@ -169,7 +169,7 @@ impl<'a> RequestedTerminus<'a> {
             {
                 Address::queue(name.as_bytes()).to_string()
             }
-            _ => self.address.map(text_of).unwrap_or_default(),
+            _ => self.address.map_or_default(text_of),
         }
     }
 

@@ -173,9 +173,7 @@ impl Context {
 
     /// Encodes a fault to fit into the client's frames. Without a fault, the result is empty.
     pub(crate) fn encode_error(&self, fault: Option<&Fault>) -> Vec<u8> {
-        fault
-            .map(|fault| fault.encode(self.client_frame_max))
-            .unwrap_or_default()
+        fault.map_or_default(|fault| fault.encode(self.client_frame_max))
     }
 
     #[inline]

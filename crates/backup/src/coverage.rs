@@ -38,7 +38,7 @@ impl Coverage {
             .collect::<BTreeSet<_>>();
         let mut coverage = Self::default();
         for bases in writer.bases.chunk_by(|a, b| a.generation == b.generation) {
-            let start = bases.first().map(BaseName::log_start).unwrap_or_default();
+            let start = bases.first().map_or_default(BaseName::log_start);
             let logs = list_log_from(archive, id, start, Until::End)?;
             let after_log = logs.last().map(|(log, _)| log.number + 1);
             let end = after_log.max(bases.last().map(|base| base.first_log));

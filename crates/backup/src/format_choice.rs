@@ -76,7 +76,7 @@ impl Archive {
         is_skipped: &dyn Fn(&Error) -> bool,
     ) -> Result<Option<Format>, Error> {
         let mut last = None;
-        let from = base.as_ref().map(BaseName::log_start).unwrap_or_default();
+        let from = base.as_ref().map_or_default(BaseName::log_start);
         self.for_each_log(id, from, &mut |log, _| {
             last = Some(log);
             true

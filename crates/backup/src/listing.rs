@@ -186,8 +186,7 @@ fn describe_range(
         let name = newest
             .vhosts
             .get(&shard)
-            .map(|name| format!(" (virtual host {name:?})"))
-            .unwrap_or_default();
+            .map_or_default(|name| format!(" (virtual host {name:?})"));
         if first <= last {
             lines.push(format!(
                 "  {option} {shard}:{first} to {shard}:{last}{name}"

@@ -170,7 +170,7 @@ impl Subscribers {
             // the count could rise again just after the reader took it, and nothing would wake the
             // reader.
             let is_behind = missed
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
                     (count > 0).then_some(count + 1)
                 })
                 .is_ok();

@@ -130,11 +130,7 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
             "Trailer entry={index} term={term} commit={commit} first-fact={} facts={}{}",
             metadata.first_fact,
             metadata.fact_count,
-            metadata
-                .members
-                .as_deref()
-                .map(describe_members)
-                .unwrap_or_default()
+            metadata.members.as_deref().map_or_default(describe_members)
         ),
         Ok(Record::Vote(Vote { term, node })) => format!("Vote term={term} node={node}"),
         Ok(Record::Start(ReplicaStart { group, point, .. })) => format!(

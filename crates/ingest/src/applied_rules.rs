@@ -101,7 +101,7 @@ impl RuleRecorder {
         cursor: Cursor,
         correction: Option<&Correction>,
     ) -> Result<bool, Error> {
-        let correction_id = correction.map(|last| last.id).unwrap_or_default();
+        let correction_id = correction.map_or_default(|last| last.id);
         let rules = || target.rules.affecting_contents();
         let alert_scopes = target.rules.alert_scopes(target.shard);
         let is_recorded = correction_id == self.correction_id

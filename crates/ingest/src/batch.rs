@@ -273,7 +273,7 @@ fn peek_entries(
     let first = Sequence(after.0 + 1);
     let slice =
         shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, READ_ENTRIES_MAX));
-    let mut entries = slice.map(QueueSlice::open).unwrap_or_default();
+    let mut entries = slice.map_or_default(QueueSlice::open);
     let mut bytes = 0;
     let fitting = entries.iter().take_while(|entry| {
         bytes += entry.total_bytes();

@@ -61,9 +61,7 @@ impl Corrector {
     }
 
     pub(crate) fn id(&self) -> CorrectionId {
-        self.last()
-            .map(|correction| correction.id)
-            .unwrap_or_default()
+        self.last().map_or_default(|correction| correction.id)
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -179,8 +179,7 @@ impl Bridge {
             uri: self
                 .addresses
                 .first()
-                .map(|address| address.display_uri.clone())
-                .unwrap_or_default(),
+                .map_or_default(|address| address.display_uri.clone()),
             topics: filters(Direction::In),
             ..Endpoint::default()
         };

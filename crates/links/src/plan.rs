@@ -195,8 +195,7 @@ impl Planner<'_> {
         let creator = creator.map(|user| Name::truncated_from(user.as_bytes()));
         let rights = creator
             .as_ref()
-            .map(|user| self.encode_rights(user.as_bytes(), spec.as_ref().ok()))
-            .unwrap_or_default();
+            .map_or_default(|user| self.encode_rights(user.as_bytes(), spec.as_ref().ok()));
         Plan {
             suspension_reason: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
             task_kind: spec

@@ -482,11 +482,8 @@ fn command_for_old_task(old: &Source, new: &Source, vhost: &Name) -> TaskCommand
 /// Sets the status with which a plan begins.
 fn set_initial_status(link: &Link, plan: &Plan) {
     if let Some(spec) = plan.spec() {
-        let first_uri = |uris: &[crate::uri::Uri]| {
-            uris.first()
-                .map(|uri| uri.redacted.clone())
-                .unwrap_or_default()
-        };
+        let first_uri =
+            |uris: &[crate::uri::Uri]| uris.first().map_or_default(|uri| uri.redacted.clone());
         let mut status = link.status.lock();
         status.is_limited_to_one_hop = spec.source.is_limited_to_one_hop();
         status.source_uri = first_uri(&spec.source_uris);

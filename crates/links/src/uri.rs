@@ -74,10 +74,7 @@ impl Uri {
             .map_err(|_| "the virtual host is not UTF-8")?;
 
         let scheme = url.scheme();
-        let login = url
-            .login
-            .map(|login| format!("{login}@"))
-            .unwrap_or_default();
+        let login = url.login.map_or_default(|login| format!("{login}@"));
         let host = url.address;
         let escaped = utf8_percent_encode(&vhost, NON_ALPHANUMERIC);
         let mut uri = Self {
@@ -190,7 +187,7 @@ impl Uri {
             return webhook.ca_file.iter().cloned().collect();
         }
         let options = ConnectOptions::new(&self.url);
-        options.map(|options| options.files()).unwrap_or_default()
+        options.map_or_default(|options| options.files())
     }
 }
 

@@ -41,9 +41,7 @@ pub(crate) fn restrict(settings: &mut Settings) -> Vec<&'static str> {
     }
     // The trial of a cluster has the address that `menzil cluster init` gave it.
     let member = Credentials::load(&settings.data_dir).ok().flatten();
-    settings.cluster = member
-        .map(|member| member.peer().address)
-        .unwrap_or_default();
+    settings.cluster = member.map_or_default(|member| member.peer().address);
 
     let downloads_definitions = at_start::is_url(&settings.definitions);
     let cleared = [

@@ -167,10 +167,7 @@ impl PeerReports {
         let monitor = Arc::clone(monitor);
         cluster.peers.answer(SERVICE, move |_, _: Value| {
             let node = Arc::clone(&node);
-            let backup_url = monitor
-                .status()
-                .map(|status| status.url)
-                .unwrap_or_default();
+            let backup_url = monitor.status().map_or_default(|status| status.url);
             let report = move || {
                 let report = Report::with_lags(&node, node.cluster.as_ref()?);
                 Some(Report {

@@ -434,7 +434,7 @@ impl User {
             draft.put_user(
                 &self.name,
                 password,
-                self.tags.as_ref().map(TagList::names).unwrap_or_default(),
+                self.tags.as_ref().map_or_default(TagList::names),
             )?;
         }
         draft.change_user_limits(&self.name, |limits| limits.0.extend(self.limits.0.clone()))

@@ -436,6 +436,5 @@ fn name_to_string(name: &Name) -> String {
 fn arguments_to_json(table: &Table) -> Arguments {
     table_to_json(table)
         .as_object_mut()
-        .map(std::mem::take)
-        .unwrap_or_default()
+        .map_or_default(std::mem::take)
 }

@@ -282,7 +282,7 @@ fn describe_destinations(host: &Host<'_>, exchange: &Name, intended: Option<&Nam
         host.shard
             .inspect(|shard| paths::reached_queues(shard, exchange, key))
     };
-    let queues = intended.map(reached).unwrap_or_default();
+    let queues = intended.map_or_default(reached);
     let intended = match intended {
         Some(key) if !queues.is_empty() => key,
         _ => return "every queue that needs it".to_owned(),

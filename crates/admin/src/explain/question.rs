@@ -128,8 +128,7 @@ impl Message {
         let exchange = Name::truncated_from(exchange.as_bytes());
         let properties = self.properties();
         RoutingKeys::new(key.as_bytes(), &properties)
-            .map(|keys| shard.matching_collections(&exchange, &keys, &properties))
-            .unwrap_or_default()
+            .map_or_default(|keys| shard.matching_collections(&exchange, &keys, &properties))
     }
 
     pub(super) fn route(&self, shard: &Shard, exchange: &str, key: &str) -> Result<Route, String> {

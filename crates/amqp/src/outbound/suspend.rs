@@ -22,8 +22,7 @@ impl Outbound {
     pub(crate) fn sent_confirms(&self, channel: ChannelId) -> SentConfirms {
         self.buffers
             .get(channel)
-            .map(|buffer| buffer.confirms.sent())
-            .unwrap_or_default()
+            .map_or_default(|buffer| buffer.confirms.sent())
     }
 
     pub(crate) fn restore(&mut self, session: &SuspendedSession) {

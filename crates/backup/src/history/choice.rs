@@ -114,8 +114,7 @@ pub(crate) fn describe_conflict(
     for history in histories {
         let unique = history
             .describe_unique_writes(histories)
-            .map(|text| format!("; {text}"))
-            .unwrap_or_default();
+            .map_or_default(|text| format!("; {text}"));
         lines.push(format!("  {}{unique}", history.describe()));
         lines.extend(
             history

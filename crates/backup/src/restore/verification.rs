@@ -112,7 +112,7 @@ impl Restore<'_> {
             .chunk_by(|a, b| a.generation == b.generation)
             .rev()
         {
-            let start = bases.first().map(BaseName::log_start).unwrap_or_default();
+            let start = bases.first().map_or_default(BaseName::log_start);
             let mut logs = list_log_from(self.archive, id, start, Until::End)?;
             findings.log_objects += logs.len();
             let mut end = None;

@@ -160,7 +160,7 @@ impl<'a> Follower<'a> {
             Decision::Nothing => format!(
                 "{} has no complete continuous backup{}: check backup_url on the server",
                 self.standby.archive,
-                named.map(|id| format!(" {id:?}")).unwrap_or_default()
+                named.map_or_default(|id| format!(" {id:?}"))
             ),
         };
         if self.stored.mirrors.is_empty() {

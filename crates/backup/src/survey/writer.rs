@@ -33,7 +33,7 @@ pub(crate) struct Writer {
 impl Writer {
     pub(super) fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
         let bases = archive.list_bases(id, None)?;
-        let from = bases.last().map(BaseName::log_start).unwrap_or_default();
+        let from = bases.last().map_or_default(BaseName::log_start);
         let mut logs = Logs::new();
         let mut written_ms = 0;
         let mut last = None;

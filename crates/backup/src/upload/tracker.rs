@@ -72,10 +72,7 @@ pub fn record_start(node: &Arc<Node>, contents: DirectoryContents) -> Start {
             Origin::New
         };
     }
-    let mut batches = file
-        .as_ref()
-        .map(|file| file.starts.clone())
-        .unwrap_or_default();
+    let mut batches = file.as_ref().map_or_default(|file| file.starts.clone());
     // The file is newer than the journal if only the journal was rolled back.
     batches.retain(|range| range.end <= next_batch);
     // A member can receive the writes of other members' clients while it starts.

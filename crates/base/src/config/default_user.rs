@@ -34,7 +34,7 @@ impl Settings {
             return text.clone();
         }
         let hash = PasswordHash::of(&Secret::new(text.as_str()));
-        hash.map(String::from).unwrap_or_default()
+        hash.map_or_default(String::from)
     }
 
     /// Checks the default user's name, virtual host and number of permission patterns.

@@ -25,8 +25,7 @@ impl TlsDetails {
     pub(super) fn from_connection(connection: &Connection, login_field: LoginField) -> Self {
         let suite = connection
             .negotiated_cipher_suite()
-            .map(iana_name)
-            .unwrap_or_default()
+            .map_or_default(iana_name)
             .to_ascii_lowercase();
         let (rest, hash) = suite
             .trim_start_matches("tls_")

@@ -55,8 +55,7 @@ impl<D: Disk> Engine<D> {
     pub fn successor_candidates(&self, group: GroupId) -> Vec<Candidate> {
         self.replicas
             .get(&group)
-            .map(|replica| replica.successor_candidates(&self.context))
-            .unwrap_or_default()
+            .map_or_default(|replica| replica.successor_candidates(&self.context))
     }
 
     /// Changes the planned successor to one of the [`Engine::successor_candidates`].

@@ -113,7 +113,7 @@ impl Glob {
         }
         let slash = self.prefix.iter().rposition(|byte| *byte == b'/');
         let levels = slash.and_then(|at| self.prefix.get(..=at));
-        [&*levels.map(channel_to_topic).unwrap_or_default(), b"#"].concat()
+        [&*levels.map_or_default(channel_to_topic), b"#"].concat()
     }
 
     /// Extends the glob's automaton with a state that matches one byte. Returns `None` if the

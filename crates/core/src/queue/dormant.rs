@@ -69,9 +69,7 @@ impl DormantSession {
     }
 
     pub(crate) fn backlog(&self) -> DormantBacklog {
-        self.entries()
-            .map(DormantEntries::backlog)
-            .unwrap_or_default()
+        self.entries().map_or_default(DormantEntries::backlog)
     }
 
     /// Returns the number of waiting messages that were delivered before.

@@ -231,8 +231,7 @@ impl QueueSnapshot {
             annotations: queue
                 .annotations
                 .as_ref()
-                .map(|annotations| annotations.by_entry.clone())
-                .unwrap_or_default(),
+                .map_or_default(|annotations| annotations.by_entry.clone()),
             stream: queue.role.stream().cloned().map(Box::new),
             session: session
                 .map(|session| SessionSnapshot::from_session(session, queue.definition.durable)),

@@ -296,8 +296,7 @@ impl Shard {
             .index
             .unacked_item(sequence)
             .filter(|item| item.is_on_disk())
-            .map(|item| self.queues.reusable_body_chunks(item))
-            .unwrap_or_default()
+            .map_or_default(|item| self.queues.reusable_body_chunks(item))
     }
 
     /// Counts a dead letter that has no target queue as discarded, and sends a copy to its viewers.

@@ -60,7 +60,7 @@ impl StreamMessages {
         Self {
             stream: stream.clone(),
             single_message: batch.is_none().then(|| Arc::clone(entry)),
-            entries: batch.map(|_| contiguous_body(entry)).unwrap_or_default(),
+            entries: batch.map_or_default(|_| contiguous_body(entry)),
             compressed: None,
             records: None,
             record_position: 0,

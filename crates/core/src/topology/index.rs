@@ -133,8 +133,7 @@ impl BindingIndex {
             Self::Fanout(entries) => entries.push(entry),
             Self::Topic(trie) => trie
                 .get_or_insert_default(binding.key.as_bytes())
-                .map(|entries| entries.push(entry))
-                .unwrap_or_default(),
+                .map_or_default(|entries| entries.push(entry)),
             Self::Headers(headers) => headers.insert(&binding.arguments, entry),
             Self::SingleDestination(single) => {
                 single.insert(binding, entry, destination_name, creation_order);

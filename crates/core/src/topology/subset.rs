@@ -60,8 +60,7 @@ impl<T: Copy> SubsetIndex<T> {
         }
         self.nodes
             .get_mut(current)
-            .map(|node| node.values.push(value))
-            .unwrap_or_default()
+            .map_or_default(|node| node.values.push(value))
     }
 
     /// Removes the value at a position under a set. Returns the value that moved there, if any.

@@ -432,7 +432,10 @@ mod tests {
             visits.push(scratch.visits);
             // Repeat with a last word that does not match.
             let before = scratch.visits;
-            assert!(matches_in_trie(&trie, format!("{key}.b").as_bytes(), &mut scratch) == [0]);
+            assert_eq!(
+                matches_in_trie(&trie, format!("{key}.b").as_bytes(), &mut scratch),
+                [0]
+            );
             let pattern = "#.a.".repeat(count) + "c";
             let trie = trie_of(&[pattern.into_bytes()]);
             assert!(matches_in_trie(&trie, key.as_bytes(), &mut scratch).is_empty());

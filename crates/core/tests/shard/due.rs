@@ -129,7 +129,7 @@ fn queues_that_accepted_a_message_do_not_get_it_again_on_retry() {
         assert_eq!(world.drain("all"), [body]);
         assert_eq!(waiting(&world), (1, 1));
         // A queue with room gets its pending message by the next retry at the latest.
-        assert!(world.get("one").len() == 1);
+        assert_eq!(world.get("one").len(), 1);
         start_again(&mut world, from_checkpoint);
         world.tick(0);
         check_references(&world);

@@ -90,7 +90,7 @@ fn format_heading(stats: &Fields) -> String {
 }
 
 fn format_virtual_host(vhost: &Fields, width: usize) -> String {
-    let name = vhost.get("name").map(cell).unwrap_or_default();
+    let name = vhost.get("name").map_or_default(cell);
     let mut text = format!("\nvirtual host {}\n", escape_unambiguously(&name));
     text.push_str(&format_pairs(vhost, OBJECT_COUNT_ORDER));
     if let Some(counters) = vhost.get("counters").and_then(Value::as_object) {
@@ -113,7 +113,7 @@ fn format_virtual_host(vhost: &Fields, width: usize) -> String {
 fn format_queue(response: &Value, vhost: &str) -> String {
     let empty = Fields::new();
     let fields = response.as_object().unwrap_or(&empty);
-    let name = fields.get("name").map(cell).unwrap_or_default();
+    let name = fields.get("name").map_or_default(cell);
     let name = escape_unambiguously(&name);
     let vhost = escape_unambiguously(vhost);
     let numbers = format_pairs(fields, QUEUE_FIELD_ORDER);
@@ -178,7 +178,7 @@ fn queue_columns(queues: &[&Fields]) -> Vec<Vec<String>> {
         let cells = queues
             .iter()
             .map(|queue| queue.get(key))
-            .map(|value| value.map(cell).unwrap_or_default());
+            .map(|value| value.map_or_default(cell));
         std::iter::once(title(key)).chain(cells).collect()
     };
     keys.iter().map(|key| column(key)).collect()

@@ -302,10 +302,7 @@ pub(super) fn fetch(
     let target = format!("{}?columns={fields}", encode_path(route));
     let client = &context.client;
     let mut objects = client.send(client.request("GET", &target), &[])?;
-    Ok(objects
-        .as_array_mut()
-        .map(std::mem::take)
-        .unwrap_or_default())
+    Ok(objects.as_array_mut().map_or_default(std::mem::take))
 }
 
 /// Adds a field that the API's list lacks.

@@ -181,7 +181,7 @@ impl Accumulator {
             Self::Push(values, _) => Value::Array(values),
             Self::AddToSet(values, _) => Value::Array(values.into_iter().collect()),
             Self::Top(current) | Self::Bottom(current) => {
-                current.map(|current| current.value).unwrap_or_default()
+                current.map_or_default(|current| current.value)
             }
         }
     }

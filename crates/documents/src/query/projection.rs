@@ -306,9 +306,7 @@ impl PathTree {
                 Node::Computed(expression) => scope.evaluate(expression)?,
                 Node::Nested(tree) if tree.has_computed_fields => {
                     let included = fields.iter_mut().find(|(key, _)| key == name);
-                    let mut nested = included
-                        .map(|(_, value)| std::mem::take(value))
-                        .unwrap_or_default();
+                    let mut nested = included.map_or_default(|(_, value)| std::mem::take(value));
                     tree.compute(&mut nested, scope)?;
                     Some(nested)
                 }

@@ -123,9 +123,8 @@ fn set_at_path(target: &mut Value, parts: &[String], value: Option<Value>) {
     let value = if rest.is_empty() {
         value
     } else {
-        let mut nested = value_at_path_mut(target, std::slice::from_ref(part))
-            .map(std::mem::take)
-            .unwrap_or_default();
+        let mut nested =
+            value_at_path_mut(target, std::slice::from_ref(part)).map_or_default(std::mem::take);
         set_at_path(&mut nested, rest, value);
         Some(nested)
     };

@@ -133,7 +133,7 @@ impl Collection {
             pages += 1;
         }
         assert!(source.state().is_included_in(self.state().version()));
-        assert!(self.excursions() == source.excursions());
+        assert_eq!(self.excursions(), source.excursions());
         pages
     }
 }

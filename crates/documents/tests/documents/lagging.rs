@@ -136,5 +136,5 @@ fn a_member_keeps_the_expired_rollups_that_the_leader_did_not_delete() {
     }
     leader.trim_rollups([0; 3]).unwrap();
     catch_up(member, leader);
-    assert!(tables(member) == tables(leader));
+    assert_eq!(tables(member), tables(leader));
 }

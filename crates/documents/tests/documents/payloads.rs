@@ -146,7 +146,7 @@ fn a_payload_that_is_too_large_is_truncated_and_marked() {
     let payload = "€".repeat(DOCUMENT_BYTES_MAX / 3 + 1);
     let start = "€".repeat(65_536 / 3);
     let expected = json!({"payload": start, "truncated": true, "payload_bytes": payload.len()});
-    assert!(value(payload) == expected);
+    assert_eq!(value(payload), expected);
     assert_eq!(
         value(vec![1; DOCUMENT_BYTES_MAX / 6 + 1])["truncated"],
         true

@@ -352,7 +352,7 @@ fn oldest_waiting_arrival(target: &Target<'_>) -> i64 {
     let slice = target
         .shard
         .inspect(|shard| shard.peek(target.backlog.id, EntryState::Ready, Sequence(1), 1));
-    let entries = slice.map(QueueSlice::open).unwrap_or_default();
+    let entries = slice.map_or_default(QueueSlice::open);
     entries
         .first()
         .map_or(i64::MAX, |entry| entry.receipt().received_at.cast_signed())

@@ -566,7 +566,7 @@ fn parse_key(
 }
 
 fn id_of(run: Option<&Run>) -> CorrectionId {
-    run.map(|run| run.correction.id).unwrap_or_default()
+    run.map_or_default(|run| run.correction.id)
 }
 
 fn is_confirmed(run: Option<&Run>) -> bool {

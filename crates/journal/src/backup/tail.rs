@@ -112,7 +112,7 @@ impl<D: Disk> Journal<D> {
         let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_batch);
         let position = TailPosition {
             last_indexes,
-            ..last.map(TailPosition::at_end_of).unwrap_or_default()
+            ..last.map_or_default(TailPosition::at_end_of)
         };
         LogTail {
             journal: self,

@@ -144,7 +144,9 @@ fn decode_shard_records(
         last: u64_at(header, 24)?,
         record_count: u32_at(header, 8)?,
         sparse_index: byte_range(bytes, entries_start, deltas_start)?
-            .chunks_exact(ENTRY_BYTES)
+            .as_chunks()
+            .0
+            .iter()
             .map(decode_entry)
             .collect::<Option<_>>()?,
         index_deltas: byte_range(bytes, deltas_start, end)?.to_vec(),
@@ -154,7 +156,7 @@ fn decode_shard_records(
     Some((ShardId(u32_at(header, 0)?), run))
 }
 
-fn decode_entry(bytes: &[u8]) -> Option<SparseIndexEntry> {
+fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> Option<SparseIndexEntry> {
     Some(SparseIndexEntry {
         index: u64_at(bytes, 0)?,
         offset: u32_at(bytes, 8)?,

@@ -88,7 +88,7 @@ fn batches_of_any_length_are_replayed_across_segments() {
     write(&directory.open().0, &batches);
     let (journal, replayed) = directory.open();
     let expected: Vec<_> = (1..=batches.iter().sum()).map(payload).collect();
-    assert!(replayed.payloads(1) == expected);
+    assert_eq!(replayed.payloads(1), expected);
     assert_eq!(journal.report().torn, None);
 }
 
@@ -116,7 +116,7 @@ fn a_start_skips_what_checkpoints_cover() {
         let (journal, replayed) = directory.open();
         assert_eq!(replayed.quarantined, []);
         let expected: Vec<_> = (1001..=1000 + later).map(payload).collect();
-        assert!(replayed.payloads(1) == expected);
+        assert_eq!(replayed.payloads(1), expected);
 
         // References of old and new records are counted separately.
         write(&journal, &[5]);

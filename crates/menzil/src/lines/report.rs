@@ -103,7 +103,7 @@ impl Report {
         if self.groups.len() == GROUPS_MAX {
             self.print_failures();
         }
-        let ranges = vec![number..=number];
+        let ranges = vec![RangeInclusive::new(number, number)];
         self.groups.push(Group {
             label,
             reason: reason.to_owned(),

@@ -75,8 +75,7 @@ fn format_object(object: &Object) -> String {
     let vhost = object
         .vhost
         .as_ref()
-        .map(|vhost| format!(" in '{vhost}'"))
-        .unwrap_or_default();
+        .map_or_default(|vhost| format!(" in '{vhost}'"));
     escape_controls(&format!("{} '{}'{vhost}", object.kind, object.name))
 }
 

@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn every_byte_is_checked_at_every_position() {
-        for filler in [b' ', b'x', b'~'] {
+        for filler in *b" x~" {
             for (length, byte) in (1..20).flat_map(|length| (0..=u8::MAX).map(move |b| (length, b)))
             {
                 for target in 0..length {

@@ -123,11 +123,7 @@ impl RuleSet {
             &[]
         };
 
-        let user_rules = self
-            .by_user
-            .get(user)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let user_rules = self.by_user.get(user).map_or_default(Vec::as_slice);
         let name = (!is_anonymous).then_some(user);
         let ordered = |file| {
             Box::new(ordered::rules_for_client(

@@ -290,7 +290,7 @@ impl Users {
         let table = &*self.table();
         let catalog = &*self.catalog.read();
         let account = UserDirectory { table, catalog }.account(user);
-        let [hash, keys] = account.map(Account::fingerprint_input).unwrap_or_default();
+        let [hash, keys] = account.map_or_default(Account::fingerprint_input);
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
             // Unreachable: the key has the length that the type requires.
             return [0; 64];

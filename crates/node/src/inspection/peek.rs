@@ -119,7 +119,7 @@ impl Cursor {
         let slice = self
             .shard
             .inspect(|shard| shard.peek(self.queue, self.state, first, count));
-        slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
+        slice.map_or_default(menzil_core::QueueSlice::open)
     }
 
     /// Reads the messages of the entries. Expired messages are left out, unless they are

@@ -355,7 +355,7 @@ impl FlowControl {
         let deduct = |charged: u64| (charged > 0).then(|| charged.saturating_sub(bytes));
         let before = self
             .charged_bytes
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, deduct);
+            .try_update(Ordering::AcqRel, Ordering::Acquire, deduct);
         before.is_ok_and(|charged| charged > THROTTLE_BYTES_PER_TICK)
     }
 }

@@ -382,9 +382,7 @@ fn advertised_endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u
     let mut port = local_address.map_or(0, |address| address.port());
     let mut host = settings.stream_advertised_host.clone();
     if host.is_empty() {
-        host = local_address
-            .map(|address| address.ip().to_canonical().to_string())
-            .unwrap_or_default();
+        host = local_address.map_or_default(|address| address.ip().to_canonical().to_string());
     } else if connection.tunnel_origin.is_some() {
         // The local port is the entry node's, so use this node's own port with the advertised host
         // name.

@@ -28,7 +28,7 @@ impl Sessions {
         now_ms: u64,
         lifetime_ms: u64,
     ) -> Option<String> {
-        let issuer = issuer.map(|node| format!(".{node}")).unwrap_or_default();
+        let issuer = issuer.map_or_default(|node| format!(".{node}"));
         let token = format!("{TOKEN_PREFIX}{}{issuer}", random_token()?);
         let mut sessions = self.0.lock();
         sessions.retain(|_, session| session.expires_at_ms > now_ms);

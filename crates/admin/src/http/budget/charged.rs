@@ -101,6 +101,6 @@ impl HttpBody for BudgetedBody {
         let bytes = self.0.lock().as_ref().and_then(|content| {
             Some(content.body.size_hint().exact()? + content.unsent.len() as u64)
         });
-        bytes.map(SizeHint::with_exact).unwrap_or_default()
+        bytes.map_or_default(SizeHint::with_exact)
     }
 }

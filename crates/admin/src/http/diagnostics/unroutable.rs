@@ -176,9 +176,8 @@ fn summary(
     name: &Name,
     unroutable: Option<&UnroutableExchange>,
 ) -> UnroutableSummary {
-    let (counts, recent): (UnroutableCounts, UnroutableCounts) = unroutable
-        .map(|unroutable| (unroutable.counts, unroutable.recent))
-        .unwrap_or_default();
+    let (counts, recent): (UnroutableCounts, UnroutableCounts) =
+        unroutable.map_or_default(|unroutable| (unroutable.counts, unroutable.recent));
     UnroutableSummary {
         vhost: text(&shard.name),
         name: text(name),

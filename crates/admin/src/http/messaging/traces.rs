@@ -371,7 +371,7 @@ fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> Tra
         } else {
             name
         },
-        user: stored.map(|stored| stored.user.clone()).unwrap_or_default(),
+        user: stored.map_or_default(|stored| stored.user.clone()),
         started_at: format_timestamp(trace.started_at),
         ends_at: format_timestamp(trace.ends_at),
         running: trace.ends_at > now,

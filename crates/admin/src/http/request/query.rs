@@ -94,9 +94,12 @@ impl Query {
 impl<S: Sync> FromRequestParts<S> for Query {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    fn from_request_parts(
+        parts: &mut Parts,
+        _: &S,
+    ) -> impl Future<Output = Result<Self, Infallible>> + Send {
         let mut query = Self::parse(parts.uri.query().unwrap_or_default().as_bytes());
         query.list_part = parts.extensions.get().cloned();
-        Ok(query)
+        std::future::ready(Ok(query))
     }
 }

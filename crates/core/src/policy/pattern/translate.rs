@@ -216,7 +216,7 @@ impl<'a> Translator<'a> {
             max = Some(min);
         }
 
-        let max = max.map(|max| max.to_string()).unwrap_or_default();
+        let max = max.map_or_default(|max| max.to_string());
         let lazy = if is_lazy { "?" } else { "" };
         // The backtracking engine refuses to repeat an empty group.
         let is_empty = atom.is_empty_group();

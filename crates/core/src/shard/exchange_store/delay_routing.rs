@@ -515,8 +515,7 @@ impl Queues {
         let sequences = queue
             .refused_messages
             .as_deref()
-            .map(|refused_lists| refused_lists.entries_to_read_from_disk(target))
-            .unwrap_or_default()
+            .map_or_default(|refused_lists| refused_lists.entries_to_read_from_disk(target))
             .into_iter();
         let requests = queue.index.plan_dead_letter_disk_reads(sequences, limits);
         self.request_disk_read(cx, store_id, requests);

@@ -171,7 +171,7 @@ impl Measurement {
     /// Measures a queue of any role. One that does not exist is empty.
     pub(super) fn of(queues: &QueueTable, id: QueueId) -> Self {
         let Some(session) = queues.dormant(id) else {
-            return queues.get(&id).map(Self::of_queue).unwrap_or_default();
+            return queues.get(&id).map_or_default(Self::of_queue);
         };
         let backlog = session.backlog();
         Self {

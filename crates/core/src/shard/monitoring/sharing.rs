@@ -95,7 +95,7 @@ impl Class {
         Self {
             has_consumer: recipient.has_consumer,
             accumulates: recipient.accumulates(),
-            size_bits: u64::BITS - (recipient.message_bytes + message_bytes).leading_zeros(),
+            size_bits: (recipient.message_bytes + message_bytes).bit_width(),
         }
     }
 }

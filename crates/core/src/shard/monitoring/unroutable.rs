@@ -319,7 +319,7 @@ impl Monitoring {
             properties: publish.properties,
             body_head: match publish.body {
                 Body::Whole(body) => body,
-                Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
+                Body::Parts(parts) => parts.first().map_or_default(|part| &**part),
             },
             body_bytes: publish.body_bytes(),
             fate: if publish.mandatory && receives_returns {

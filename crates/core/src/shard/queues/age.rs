@@ -33,9 +33,7 @@ impl OldestEntriesView {
     /// locked.
     pub fn resolve_arrival_times(&self) -> OldestArrivals {
         let entries = self.0.as_deref();
-        entries
-            .map(OldestEntries::arrival_times)
-            .unwrap_or_default()
+        entries.map_or_default(OldestEntries::arrival_times)
     }
 }
 

@@ -168,7 +168,7 @@ pub(crate) struct Sessions {
     pending_disconnects: Vec<ConnectionId>,
     /// For each client that has connected to a half-full session, the end of that backlog. A limit does
     /// not disconnect it before, because it could then never catch up.
-    backlog_ends: Map<ConnectionId, menzil_model::Sequence>,
+    backlog_ends: Map<ConnectionId, Sequence>,
     /// The journal index of the last record that ended a session. Every CONNACK waits for its
     /// commit, because a CONNACK may report that the session is not present.
     ended_index: u64,

@@ -193,9 +193,7 @@ impl Sessions {
         };
         let missed = MissedRetained {
             record,
-            start: record
-                .map(|record| record.start(&filter))
-                .unwrap_or_default(),
+            start: record.map_or_default(|record| record.start(&filter)),
             options,
             is_durable: queue.is_durable(),
             queues_qos0: settings.queue_qos0,

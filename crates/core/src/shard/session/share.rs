@@ -342,9 +342,7 @@ impl Sessions {
         let subscribed = session.subscriptions.get(filter);
         let member = GroupMember {
             slot: session_ref.slot,
-            options: subscribed
-                .map(|subscribed| subscribed.options)
-                .unwrap_or_default(),
+            options: subscribed.map_or_default(|subscribed| subscribed.options),
             durable: queue.definition.durable,
             is_suspended: session.is_subscription_denied(filter),
         };

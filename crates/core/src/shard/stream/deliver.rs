@@ -78,8 +78,7 @@ impl Shard {
             .streams
             .round_robins
             .get_mut(&id)
-            .map(std::mem::take)
-            .unwrap_or_default();
+            .map_or_default(std::mem::take);
         let mut finished_consumers = Vec::new();
         for consumer in round_robin.changed_consumers.drain(..) {
             if let Some(reader) = readers.get_mut(&consumer)

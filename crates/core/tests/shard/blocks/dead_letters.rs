@@ -459,7 +459,7 @@ fn the_dead_letters_of_a_new_length_limit_wait_in_order() {
     world.restart_from_checkpoint();
     received.extend(settle(&mut world));
     assert!(received == bodies[..190], "{} dead letters", received.len());
-    assert!(world.drain("source") == bodies[190..]);
+    assert_eq!(world.drain("source"), bodies[190..]);
 }
 
 /// Rejects one message again and again, which leaves a copy in `audit` each time. Returns the number of copies.

@@ -48,7 +48,7 @@ impl Output {
             paths = columns.into_paths();
         }
         let row = |cells: &Cells<'_>| {
-            let cell = |path: &String| cells.get(path).map(cells::cell_text).unwrap_or_default();
+            let cell = |path: &String| cells.get(path).map_or_default(cells::cell_text);
             paths
                 .iter()
                 .map(|path| truncate_cell(&cell(path)))

@@ -48,9 +48,7 @@ impl StatedTimes {
         if self.time_fields.is_empty() || !row.doc.contains("\"_time_error\"") {
             return None;
         }
-        let clock = ReadingRule::find(&self.rules, row)
-            .map(|rule| rule.clock.clone())
-            .unwrap_or_default();
+        let clock = ReadingRule::find(&self.rules, row).map_or_default(|rule| rule.clock.clone());
         let mut time = None;
         leaves::for_each_leaf(&row.doc, &mut String::new(), &mut |path, leaf| {
             // A payload's own `_time` is moved to `_original`.

@@ -60,8 +60,7 @@ impl Leader {
 pub(super) fn version_of(state: Option<&State>) -> AlertVersion {
     state
         .and_then(State::alerts)
-        .map(AlertState::version)
-        .unwrap_or_default()
+        .map_or_default(AlertState::version)
 }
 
 /// Sends a member the alerts that it lacks.

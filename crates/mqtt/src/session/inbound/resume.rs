@@ -77,9 +77,7 @@ impl Inbound {
             withheld: outbound.suspend()?,
             aliases: self.aliases.mappings(),
             open_publishes: self.publish_count.saturating_sub(outbound.answered()),
-            rate_debts: throttle
-                .map(|throttle| throttle.debts(now_ms))
-                .unwrap_or_default(),
+            rate_debts: throttle.map_or_default(|throttle| throttle.debts(now_ms)),
             ..SuspendedState::default()
         };
         let mut input = match self.partial_publish.take() {

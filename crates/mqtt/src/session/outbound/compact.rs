@@ -224,7 +224,7 @@ impl Idle {
     }
 
     fn take_outbound(&mut self) -> Outbound {
-        let uncommon = self.uncommon.take().map(|boxed| *boxed).unwrap_or_default();
+        let uncommon = self.uncommon.take().map_or_default(|boxed| *boxed);
         Outbound {
             version: self.version,
             packet_bytes_max: self.packet_bytes_max,

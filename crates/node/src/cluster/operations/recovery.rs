@@ -126,8 +126,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
     Ok(Plan {
         node: catalog
             .member(*source)
-            .map(|member| member.peer.name.clone())
-            .unwrap_or_default(),
+            .map_or_default(|member| member.peer.name.clone()),
         last_change_ms: node.clock.to_calendar_ms(replica.time_ms),
         lost_nodes: lost.into_iter().map(|member| member.peer.name).collect(),
         other_groups: describe_groups(&catalog, |other| {

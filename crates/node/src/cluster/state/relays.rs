@@ -363,8 +363,7 @@ impl Registration {
         let changes = self.relays.leader_changes.lock();
         changes
             .get(&self.vhost)
-            .map(|change| change.waiting)
-            .unwrap_or_default()
+            .map_or_default(|change| change.waiting)
     }
 
     pub fn count_resumed(&self, now_ms: u64) {

@@ -90,7 +90,7 @@ impl Alarms {
             |total: u64| Some(total + u64::from(bytes - reserved)).filter(|sum| *sum <= limit);
         let fits = self
             .held_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok();
         if fits {
             flow.held_bytes.store(bytes, Ordering::Relaxed);

@@ -49,7 +49,7 @@ pub(super) fn merge_responses(
 
 fn take_list(object: &mut Value, field: &str) -> Vec<Value> {
     let list = object.get_mut(field).and_then(Value::as_array_mut);
-    list.map(std::mem::take).unwrap_or_default()
+    list.map_or_default(std::mem::take)
 }
 
 fn string_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {

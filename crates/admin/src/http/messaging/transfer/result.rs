@@ -208,7 +208,7 @@ pub(super) fn stopped_result(
 /// Converts an outcome to a result. The fields that depend on the position or on the source queue
 /// are left empty for the caller to fill in.
 fn partial_result(outcome: TransferReport, name: &Short, body: &TransferRequest) -> TransferResult {
-    let to = body.to.as_ref().map(Short::as_bytes).unwrap_or_default();
+    let to = body.to.as_ref().map_or_default(Short::as_bytes);
     let skipped_details = skipped_details(&outcome, to);
     let explained = outcome
         .stop_reason

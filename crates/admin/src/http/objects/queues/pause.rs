@@ -30,7 +30,7 @@ pub(crate) async fn pause_queue(
     let queue = request
         .shard
         .inspect(|shard| shard.view_queue(name.as_bytes()));
-    let warnings = queue.as_ref().map(pause_warnings).unwrap_or_default();
+    let warnings = queue.as_ref().map_or_default(pause_warnings);
     if warnings.is_empty() {
         return no_content();
     }

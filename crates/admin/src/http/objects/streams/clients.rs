@@ -310,7 +310,7 @@ pub(crate) fn as_consumers(
 ) -> Vec<(ConsumerView, ConsumerProgress)> {
     let readers: Vec<_> = if let Some(name) = stream {
         let found = shard.inspect(|shard| shard.view_stream(name));
-        found.map(|stream| stream.readers).unwrap_or_default()
+        found.map_or_default(|stream| stream.readers)
     } else {
         views::connections(node)
             .filter(|connection| {

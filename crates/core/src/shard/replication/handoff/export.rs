@@ -314,7 +314,7 @@ impl Exporter<'_> {
                 .as_ref()
                 .map(|consumer| (consumer.consumer_tag.clone(), consumer.name.clone())),
             deliveries: channel.deliveries.iter().map(export_delivery).collect(),
-            get_timeouts: gets.map(|gets| gets.timeouts.clone()).unwrap_or_default(),
+            get_timeouts: gets.map_or_default(|gets| gets.timeouts.clone()),
         }
     }
 
