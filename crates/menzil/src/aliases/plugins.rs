@@ -184,10 +184,10 @@ impl Arguments {
 
         let changed: Vec<_> = before.changed_listeners(&after).collect();
         // An earlier change of the file may not have reached the server.
-        let running = if self.offline || !self.names_local_server() {
+        let running = if self.offline {
             None
         } else {
-            reload_local_server()?
+            reload_local_server(self.node.clone())?
         };
         for name in changed {
             let is_wanted = after.state(name) != State::Off;
@@ -212,18 +212,6 @@ impl Arguments {
         let value = json!({"mode": mode, "enabled": added, "disabled": removed, "set": names});
         self.print_result(&value, &text);
         Ok(())
-    }
-
-    /// Whether `--node` is missing, or names the running local server.
-    fn names_local_server(&self) -> bool {
-        let node = self
-            .node
-            .clone()
-            .or_else(super::rabbitmq_server::default_node);
-        node.is_none_or(|node| {
-            let words = ["--silent", "--node", &node, "check_running"].map(Into::into);
-            super::rabbitmqctl("rabbitmqctl", words.into()).is_ok()
-        })
     }
 
     fn print_list(&self, list: &List, enabled: &EnabledPlugins) -> Result<(), Failure> {
@@ -301,9 +289,14 @@ impl Arguments {
 
 /// Returns the plugins whose listeners are open after the reload, or `None` if no server can be
 /// asked for one.
-fn reload_local_server() -> Result<Option<BTreeSet<&'static str>>, Failure> {
+fn reload_local_server(node: Option<String>) -> Result<Option<BTreeSet<&'static str>>, Failure> {
     let client = menzil_ctl::client_for_data_dir(&menzil_ctl::usual_folder(), RELOAD_TIMEOUT);
-    if client.get(&["whoami"]).is_err() {
+    let is_local_server = |node: String| {
+        let words = ["--silent", "--node", &node, "await_startup"].map(Into::into);
+        super::rabbitmqctl("rabbitmqctl", words.into()).is_ok()
+    };
+    let node = node.or_else(super::rabbitmq_server::default_node);
+    if client.get(&["whoami"]).is_err() || !node.is_none_or(is_local_server) {
         return Ok(None);
     }
     match client.post(&["reload"], &json!({})).optional() {

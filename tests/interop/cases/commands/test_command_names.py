@@ -327,6 +327,7 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
 
 def test_menzil_server_keeps_to_the_owner_of_a_data_directory_and_follows_a_reload(sh):
     del sh.env["MENZIL_DATA_DIR"]
+    menzil = os.environ["INTEROP_BINARY"]
     sh.env |= {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_AMQP": "off", "MENZIL_HTTP": "off", "MENZIL_METRICS": "off",
                "MENZIL_READY_LINE": "Started"}
 
@@ -336,17 +337,17 @@ def test_menzil_server_keeps_to_the_owner_of_a_data_directory_and_follows_a_relo
             f"persistence true\npersistence_location {sh.folder}/{location}\npersistence_file {name}.db\n")
 
     def server(name):
-        return sh.server(f"menzil server --config {name}.conf", "Started")
+        return sh.server(f"{menzil} server --config {name}.conf", "Started")
 
     for name in "ab":
         write(name, "old")
     with server("a"), server("b"):
         for name in "ab":
-            sh(f"env MENZIL_CONFIG={name}.conf menzil ctl add_vhost of-{name}")
+            sh(f"env MENZIL_CONFIG={name}.conf {menzil} ctl add_vhost of-{name}")
         write("a", "new")
-        sh("menzil ctl --data-dir old/menzil reload")
+        sh(f"{menzil} ctl --data-dir old/menzil reload")
     with server("a"):
-        assert sh("env MENZIL_CONFIG=a.conf menzil ctl -s list_vhosts").split() == ["/", "of-a"]
+        assert sh(f"env MENZIL_CONFIG=a.conf {menzil} ctl -s list_vhosts").split() == ["/", "of-a"]
 
 
 def test_each_node_name_has_its_own_data_and_commands(sh):
