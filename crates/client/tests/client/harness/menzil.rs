@@ -168,9 +168,12 @@ pub(crate) fn menzil_command() -> Command {
     command
 }
 
-/// Cargo tells a test only where its own package's programs are. It puts all programs beside the
-/// `deps` directory, which contains this test.
+/// Cargo tells a test only where its own package's programs are. It puts all programs in the profile's
+/// directory, and this test somewhere below that.
 fn built_binary() -> PathBuf {
     let test = env::current_exe().unwrap();
-    test.parent().unwrap().with_file_name("menzil")
+    let mut candidates = test.ancestors().map(|directory| directory.join("menzil"));
+    candidates
+        .find(|path| path.is_file())
+        .unwrap_or_else(|| "target/debug/menzil".into())
 }
