@@ -86,7 +86,7 @@ fn link_finding(link: &Link) -> Option<Finding> {
              then, messages that match only that line are not kept for the bridge."
                 .to_owned(),
         ),
-        (State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::OtherBroker) => (
+        (State::Starting | State::Running, _, Some(reason)) if obstacle == Some(BridgeObstacle::OtherBroker) => (
             Kind::LinkFailing,
             format!("{subject} has outgoing messages that wait: {reason}."),
             "Find out whether that broker blocks publishers, or the connection is too slow. Publishers \

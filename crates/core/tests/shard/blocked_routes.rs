@@ -448,6 +448,12 @@ fn a_session_that_drops_the_newest_gets_no_grace_period() {
     world.shard.end_bridge_backpressure(b"c2");
     world.publish("amq.topic", "up", "x");
     assert_eq!(counts(world), (110, 1));
+
+    // Under a quota, not even a waiting bridge takes more.
+    world.shard.begin_bridge_backpressure(b"c2", "cloud");
+    world.shard.set_quota(Some(1 << 30));
+    world.publish("amq.topic", "up", "x");
+    assert_eq!(counts(world), (110, 2));
 }
 
 #[test]
@@ -474,6 +480,10 @@ fn the_publishers_of_a_bridge_wait_for_its_task_after_a_start() {
         }
         review(world, 1);
         assert_eq!(waits(world), has_task);
+        for _ in 0..20 {
+            world.publish("amq.topic", "up", "x");
+        }
+        assert_eq!(counts(world).0, if has_task { 120 } else { 100 });
     }
 }
 

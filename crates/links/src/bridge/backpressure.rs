@@ -15,7 +15,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::Instant;
 
 use super::{Bridge, Direction};
-use crate::status::Link;
+use crate::status::{BridgeObstacle, Link, State};
 
 /// How often a bridge with outgoing messages checks its session. A burst that fills half of the
 /// session in this time is seen too late.
@@ -72,6 +72,16 @@ impl<'a> Backpressure<'a> {
             }
         }
         Some(self.check_at)
+    }
+
+    /// Shows in the link's status why publishers may be waiting for a bridge that has no connection.
+    pub(super) fn report_while_connecting(&self) {
+        let mut status = self.link.status.lock();
+        if self.ends_at.is_some() && status.state == State::Starting {
+            status.bridge_obstacle = Some(BridgeObstacle::OtherBroker);
+            status.blocked_reason =
+                Some("the other broker has not answered CONNECT yet".to_owned());
+        }
     }
 
     fn extend(&mut self, now: Instant) {

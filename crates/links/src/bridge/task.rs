@@ -104,6 +104,7 @@ async fn keep_connected(
         };
         // `stop` uses a clone, because the guard must last until the bridge has disconnected.
         let mut stop = Box::pin(wait_for_stop(link, commands, admission.clone()));
+        local.backpressure.report_while_connecting();
         let connected = connect(handshake, link, node, &mut stop).await;
 
         let mut reason = match connected {

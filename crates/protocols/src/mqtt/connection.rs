@@ -573,7 +573,17 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
             "refused: no disk space for the session or will, or the will's recipients are blocked"
         }
         CloseReason::Ended(EndReason::TakenOver) => "session taken over by another connection",
-        CloseReason::Ended(reason) => &format!("session ended: {reason:?}"),
+        CloseReason::Ended(EndReason::TooManyAtOnce) => {
+            "the client has exceeded the Receive Maximum"
+        }
+        CloseReason::Ended(EndReason::WrongAck) => {
+            "an acknowledgement does not match its message's QoS"
+        }
+        CloseReason::Ended(EndReason::LimitReached) => {
+            "the session is full, and mqtt_session_limit is disconnect"
+        }
+        CloseReason::Ended(EndReason::Administrative) => "an operator has ended the session",
+        CloseReason::Ended(EndReason::UserDeleted) => "the session's user was deleted",
         CloseReason::Stopped(reason) => &format!("closed by the server: {reason:?}"),
         CloseReason::ConnectTimeout => "timed out waiting for CONNECT",
         CloseReason::KeepAliveTimeout => "keep-alive timed out",

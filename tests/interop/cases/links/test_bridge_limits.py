@@ -347,7 +347,30 @@ def test_a_transaction_beyond_the_limit_of_a_waiting_bridge_survives_a_crash(nod
     edge.kill9()
     peer.abort()
     edge.start()
+    assert "has not answered CONNECT" in status(edge, lambda one: one["blocked"])["blocked"]
+    assert "has not answered CONNECT" in str(edge.api().get("doctor"))
     assert Peer(listener).answer(present=True).payloads(200) == numbers(0, 200)
+
+
+def test_a_full_session_does_not_disconnect_its_bridge(node, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 0", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    edge = node('mqtt_session_messages_max = 10\nmqtt_session_limit = "disconnect"\n' + bridge)
+    peer, writer = Peer(listener).answer(), edge.mqtt()
+    status(edge, lambda one: one["state"] == "running")
+
+    def bridge_session():
+        return next(one for one in edge.api().get("mqtt/sessions") if one["client_id"] == "local.up")
+
+    def has_dropped():
+        writer.publish("out", bytes(1 << 18))
+        writer.ping()
+        return bridge_session()["dropped"] > 10
+
+    until(has_dropped, pause=0.005)
+    assert bridge_session()["connected"] and "link failed" not in edge.logged()
+    peer.abort()
 
 
 def test_the_backlog_that_ends_with_a_clean_session_is_reported(node, listen):

@@ -473,6 +473,7 @@ impl Shard {
             (Quota::new(max, used_bytes), reason.into())
         });
         blocks.ended_count += u64::from(previous.is_some_and(|usage| usage.is_reached));
+        self.keep_session_limits_suspended();
         self.monitoring.update_flags();
     }
 

@@ -4,7 +4,7 @@
 //! connection only briefly. Such a session drops nothing for a *grace period*, and neither does that of a
 //! slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
 //! so the end of a grace period does. Only the oldest messages can be trimmed, so a session that drops
-//! the newest gets no grace period.
+//! the newest gets no grace period. Its excess could fill a quota for good, so it has none under a quota.
 
 use menzil_model::QueueId;
 
@@ -68,15 +68,23 @@ impl Shard {
             if self.is_fuller_than(queue, 50) {
                 self.await_bridge_task(id);
             }
-        } else if drops_oldest(queue) && queue.would_exceed_length_limit(0, 0) && has_room {
+        } else if queue.would_exceed_length_limit(0, 0) && has_room {
+            self.begin_grace_period_without_growth(id);
+        }
+    }
+
+    pub(super) fn begin_grace_period_without_growth(&mut self, id: QueueId) {
+        if let Some(session) = self.queues.by_id.get_or_copy(&id)
+            && drops_oldest(&session)
+        {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: 0,
-                size_max: Some(size_of_session(queue)),
+                size_max: Some(size_of_session(&session)),
             };
             self.monitoring.blocks.grace_periods.insert(id, period);
-            self.update_limits_of_session(id);
         }
+        self.update_limits_of_session(id);
     }
 
     /// Counts one review, and trims the sessions whose grace period ends.
@@ -124,15 +132,17 @@ impl Shard {
     /// Suspends or restores the limits of a session. Their return drops nothing by itself.
     pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
         let blocks = &self.monitoring.blocks;
+        let may_exceed =
+            blocks.quota.is_none() || self.queues.by_id.inspect(id, drops_oldest) == Some(true);
         let floor = match blocks.grace_periods.get(&id) {
-            _ if blocks.slow_bridges.contains_key(&id) => None,
+            _ if may_exceed && blocks.slow_bridges.contains_key(&id) => None,
             Some(period) if period.reviews_left > 0 => period.size_max,
             Some(_) | None => Some(SessionSize::default()),
         };
         self.set_limits_of_session(id, floor);
     }
 
-    /// Suspends the limits again after all sessions have got new ones.
+    /// Decides again which limits are suspended, after a change of the limits or of the quota.
     pub(crate) fn keep_session_limits_suspended(&mut self) {
         let blocks = &self.monitoring.blocks;
         let bridges = blocks.slow_bridges.keys();

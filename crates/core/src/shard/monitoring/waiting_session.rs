@@ -91,6 +91,7 @@ impl Shard {
     pub fn end_bridge_backpressure(&mut self, client_id: &[u8]) {
         if let Some(id) = self.session_id(client_id) {
             self.remove_slow_bridge(id);
+            self.begin_grace_period(id);
         }
     }
 
@@ -98,7 +99,6 @@ impl Shard {
         self.monitoring.blocks.end_bridge_backpressure(id);
         self.monitoring.update_flags();
         self.monitoring.blocks.grace_periods.remove(&id);
-        self.begin_grace_period(id);
     }
 
     /// Counts one review, and stops waiting for the tasks that have not started in time.
@@ -112,6 +112,7 @@ impl Shard {
         }
         for id in ended {
             self.remove_slow_bridge(id);
+            self.begin_grace_period_without_growth(id);
         }
     }
 

@@ -11,7 +11,8 @@ use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, SessionConnection, SessionTarget, SharedSubscriptionGroup, TopicNotes,
+    DeliveryFlags, SessionConnection, SessionOwner, SessionTarget, SharedSubscriptionGroup,
+    TopicNotes,
 };
 use crate::publish_rules as rules;
 use crate::queue::{Queue, StoredQueue};
@@ -174,18 +175,21 @@ impl AdmissionChecker<'_> {
         let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
         if disconnects
             && let Some(client) = client
-            && !self.is_catching_up(target, client)
+            && !self.is_spared(target, client)
         {
             self.sessions.pending_disconnects.push(client.connection);
         }
     }
 
-    fn is_catching_up(&self, target: &SessionTarget, client: SessionConnection) -> bool {
-        let Some(end) = self.sessions.backlog_ends.get(&client.connection) else {
+    /// Whether the client is catching up, or is a bridge, which would only lose the messages that it holds.
+    fn is_spared(&self, target: &SessionTarget, client: SessionConnection) -> bool {
+        let Some(queue) = self.queues.by_id.get_by_slot(target.slot, target.session) else {
             return false;
         };
-        let queue = self.queues.by_id.get_by_slot(target.slot, target.session);
-        queue.is_some_and(|queue| queue.next_delivery_sequence() < *end)
+        let backlog_end = self.sessions.backlog_ends.get(&client.connection);
+        let session = queue.role.session();
+        backlog_end.is_some_and(|end| queue.next_delivery_sequence() < *end)
+            || session.is_some_and(|session| session.user == SessionOwner::bridge().encode())
     }
 }
 
