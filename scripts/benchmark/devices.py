@@ -7,32 +7,25 @@ The figures are medians of the rounds.
 """
 
 import contextlib
-import resource
 import select
 import statistics
 import struct
 import time
-from collections.abc import Callable, Iterator
 from itertools import cycle
-from pathlib import Path
 from typing import Any
 
-import broker
 import rawmqtt
 
-from . import argument_parser
-from .cases import MOSQUITTO
+from . import comparison
+from .comparison import Figures, Load
 from .idle import cpu_ms
-from .runner import Mosquitto, install_peers
+from .runner import Mosquitto
 
 RETAINED_DEVICES = 1000
 FIELDS = 100
 SUBSCRIPTIONS = 200
 DEVICES = 5000
 SECONDS = 5
-
-Figures = dict[str, float]
-Load = Callable[[], Figures]
 
 
 def retained(node: Any, stack: contextlib.ExitStack) -> Load:
@@ -116,35 +109,6 @@ def slow(node: Any, stack: contextlib.ExitStack) -> Load:
     return load
 
 
-def brokers(binary: Path, before: Path | None, has_peer: bool) -> Iterator[tuple[str, Any]]:
-    yield "Menzil", broker.Menzil(binary)
-    if before:
-        yield "before", broker.Menzil(before.resolve())
-    if has_peer:
-        install_peers({MOSQUITTO})
-        yield "mosquitto", Mosquitto(persistence=True, tls=None)
-
-
 def main() -> int:
     parts = {"retained": retained, "slow": slow}
-    parser = argument_parser(__doc__, write=False)
-    parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts), help="what to measure (default: all)")
-    parser.add_argument("--before", type=Path, help="an earlier Menzil to compare with")
-    parser.add_argument("--no-peer", action="store_true", help="leave out mosquitto")
-    parser.add_argument("--rounds", type=int, default=5, help="the rounds of each measurement (default: 5)")
-    arguments = parser.parse_args()
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    for part in arguments.parts:
-        with contextlib.ExitStack() as stack:
-            nodes = dict(brokers(arguments.binary, arguments.before, not arguments.no_peer))
-            for node in nodes.values():
-                stack.callback(node.close)
-                start = node.fresh if isinstance(node, broker.Menzil) else node.start
-                start()
-            loads = {name: parts[part](node, stack) for name, node in nodes.items()}
-            rounds = [{name: load() for name, load in loads.items()} for _ in range(arguments.rounds)]
-        for name in loads:
-            medians = {key: statistics.median(one[name][key] for one in rounds) for key in rounds[0][name]}
-            print(f"{part}, {name}: " + "; ".join(f"{value:,.2f} {key}" for key, value in medians.items()), flush=True)
-    return 0
+    return comparison.main(__doc__, parts, "mosquitto", lambda: Mosquitto(persistence=True, tls=None))

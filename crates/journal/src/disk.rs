@@ -77,6 +77,9 @@ pub trait DiskFile: Send + Sync {
     /// Hints that a sequential reader has reached this offset. The call may block while it reads
     /// ahead.
     fn read_ahead(&self, _offset: u64) {}
+    /// Hints that these scattered ranges are about to be read, so that the disk can read them together.
+    #[doc(hidden)]
+    fn prefetch(&self, _ranges: &[std::ops::Range<u64>]) {}
     /// Hints that the file's current contents will be read in order, perhaps many times.
     /// `is_complete` means that nothing more will be appended.
     #[doc(hidden)]

@@ -10,6 +10,8 @@
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice};
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -223,6 +225,15 @@ impl OsFile {
         direct.as_ref()
     }
 
+    /// Whether a byte can be read without the disk. A file system that cannot tell counts as cached.
+    #[cfg(target_os = "linux")]
+    fn is_cached(&self, offset: u64) -> bool {
+        let mut byte = [0];
+        let mut slices = [io::IoSliceMut::new(&mut byte)];
+        let flags = rustix::io::ReadWriteFlags::NOWAIT;
+        rustix::io::preadv2(&self.file, &mut slices, offset, flags) != Err(rustix::io::Errno::AGAIN)
+    }
+
     /// Returns the handle and the file state for a direct read, or `None` if a read at
     /// `offset` uses the page cache.
     fn direct_read_source(&self, offset: u64) -> Option<DirectReadSource<'_>> {
@@ -421,6 +432,31 @@ impl DiskFile for OsFile {
     fn read_ahead(&self, offset: u64) {
         if let Some(source) = self.direct_read_source(offset) {
             self.shared.blocks.read_ahead(source, offset);
+        }
+    }
+
+    /// Starts the reads of exactly these pages. The kernel would otherwise take a series of misses for a
+    /// sequential reader, and read everything in between.
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, ranges: &[Range<u64>]) {
+        // The hints cost a system call each, so two samples decide whether they are needed.
+        let samples = [ranges.get(ranges.len() / 2), ranges.last()];
+        if samples
+            .into_iter()
+            .flatten()
+            .all(|range| self.is_cached(range.start))
+        {
+            return;
+        }
+        for range in ranges {
+            let length = NonZeroU64::new(range.end - range.start);
+            // A failure affects only performance.
+            let _ = rustix::fs::fadvise(
+                &self.file,
+                range.start,
+                length,
+                rustix::fs::Advice::WillNeed,
+            );
         }
     }
 

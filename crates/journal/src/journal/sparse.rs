@@ -16,6 +16,7 @@ use menzil_model::{Map, Position, ShardId};
 use crate::disk::{Disk, DiskFile};
 use crate::format::record::{self, FLAG_DROPPED, RecordHeader};
 use crate::format::segment::Segment;
+use crate::index::contents::INDEX_INTERVAL_BYTES_MAX;
 use crate::journal::reader::{RecordCallback, RecordCursor, limit_read_range};
 use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::{byte_range, checksum, to_usize};
@@ -30,6 +31,9 @@ const READ_BYTES_MAX: u64 = 256 << 10;
 /// The size of each read when a range of records is scanned. Such reads go through the page cache,
 /// which then serves later reads of the neighbouring records.
 const SCAN_READ_BYTES: usize = 4 << 10;
+
+/// With fewer ranges, finding out whether they are cached would cost more than it can save.
+const PREFETCH_RANGES_MIN: usize = 8;
 
 /// The alignment of records in bytes, and the unit of the cached offsets and sizes.
 const RECORD_ALIGNMENT: u64 = record::ALIGNMENT;
@@ -118,6 +122,11 @@ impl<D: Disk> Journal<D> {
 
         let mut buffer = Vec::new();
         let needs_scan = self.read_at_predicted_offsets(requests, &mut buffer, visit);
+        prefetch(
+            needs_scan
+                .iter()
+                .map(|request| (&request.extent.segment, request.extent.bytes.clone())),
+        );
         for group in needs_scan
             .chunk_by(|request, next| request.extent.cache_key() == next.extent.cache_key())
         {
@@ -170,6 +179,12 @@ impl<D: Disk> Journal<D> {
                 None => needs_scan.push(request),
             }
         }
+
+        prefetch(
+            predicted
+                .iter()
+                .map(|(request, bytes)| (&request.extent.segment, bytes.clone())),
+        );
 
         // Fetch each group of adjacent records with one read.
         let mut predicted = predicted.into_iter().peekable();
@@ -258,6 +273,29 @@ impl<D: Disk> Journal<D> {
                     reads_left,
                 },
             );
+        }
+    }
+}
+
+/// Announces the ranges of each file, which are in ascending order. Long ones are left out, because they
+/// may be read without the page cache.
+fn prefetch<'a, F: DiskFile + 'a>(ranges: impl Iterator<Item = (&'a Segment<F>, Range<u64>)>) {
+    let mut files: Vec<(&Segment<F>, Vec<Range<u64>>)> = Vec::new();
+    for (segment, range) in ranges {
+        match files.last_mut() {
+            Some((last, ranges)) if last.id == segment.id => match ranges.last_mut() {
+                Some(previous) if (previous.start..=previous.end).contains(&range.start) => {
+                    previous.end = previous.end.max(range.end);
+                }
+                Some(_) | None => ranges.push(range),
+            },
+            Some(_) | None => files.push((segment, Vec::from([range]))),
+        }
+    }
+    for (segment, mut ranges) in files {
+        ranges.retain(|range| range.end - range.start <= INDEX_INTERVAL_BYTES_MAX);
+        if ranges.len() >= PREFETCH_RANGES_MIN {
+            segment.file.prefetch(&ranges);
         }
     }
 }
