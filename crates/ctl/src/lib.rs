@@ -209,6 +209,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         timeout,
         ask_password,
         is_rabbitmq_tool: rabbitmq_version.is_some(),
+        has_address: target.has_address(),
     };
     if let Some(node) = node {
         context.require_node(&node)?;

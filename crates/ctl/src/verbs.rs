@@ -221,6 +221,8 @@ pub(crate) struct Context {
     pub(crate) ask_password: AskPassword,
     /// Whether the program was called by the name of a RabbitMQ tool.
     pub(crate) is_rabbitmq_tool: bool,
+    /// Whether a flag or a variable gives the address of the server.
+    pub(crate) has_address: bool,
 }
 
 impl Context {
@@ -250,21 +252,26 @@ impl Context {
     fn names_other_local_node(&self, connected: &str, wanted: &str) -> bool {
         let name = |node: &str| node.split('@').next().unwrap_or_default().to_owned();
         let wanted = name(wanted);
-        let Some(folder) = self.client.folder() else {
-            return false;
-        };
-        let claim = std::fs::read_to_string(folder.join(crate::CLAIM_FILE)).unwrap_or_default();
-        let owner = claim
-            .lines()
-            .next()
-            .and_then(|line| line.strip_prefix("node "));
-        // The image, which sets `MENZIL_DEFAULTS`, has one broker. Scripts call any node `rabbit`.
+        let connected = name(connected);
+        // The image, which sets `MENZIL_DEFAULTS`, has one broker.
         let is_any_name_valid =
             !self.is_rabbitmq_tool || std::env::var_os("MENZIL_DEFAULTS").is_some();
-        let is_known = owner.map_or(is_any_name_valid || wanted == "rabbit", |owner| {
-            wanted == owner
-        });
-        !is_known && wanted != name(connected)
+        let is_known = if let Some(folder) = self.client.folder() {
+            let claim = std::fs::read_to_string(folder.join(crate::CLAIM_FILE)).unwrap_or_default();
+            let owner = claim
+                .lines()
+                .next()
+                .and_then(|line| line.strip_prefix("node "));
+            // Scripts call any node `rabbit`.
+            owner.map_or(is_any_name_valid || wanted == "rabbit", |owner| {
+                wanted == owner
+            })
+        } else {
+            // A search finds the node that has the default HTTP port, whatever its name is.
+            let is_unnamed = connected == "menzil";
+            self.has_address || is_any_name_valid || (wanted == "rabbit" && is_unnamed)
+        };
+        !is_known && wanted != connected
     }
 
     /// Whether the node name `wanted` refers to the host of the node `connected`.

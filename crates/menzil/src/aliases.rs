@@ -1,8 +1,9 @@
 //! Imitates a RabbitMQ or mosquitto program when Menzil is started through a link with its name.
 
-mod claim;
+pub(crate) mod claim;
 mod daemon;
 mod launcher;
+mod local_nodes;
 pub(crate) mod mosquitto;
 mod plugins;
 pub(crate) mod rabbitmq_server;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use menzil_server::config::{self, Flag, LogLevel, Sources};
 use menzil_server::{Ready, Server};
 
+use crate::aliases::claim::{Access, select_data_dir};
 use crate::aliases::{Launcher, mosquitto};
 use crate::cli::ServerArguments;
 use crate::{Failure, print};
@@ -12,10 +13,14 @@ use crate::{Failure, print};
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
     menzil_server::exit_on_early_signal().map_err(Failure::new)?;
     menzil_server::ignore_user_signals().map_err(Failure::new)?;
-    let mut sources = launcher.with_defaults(setting_sources(arguments)?);
-    if !arguments.print_config {
-        mosquitto::data_dir::claim(&mut sources);
-    }
+    let given_sources = setting_sources(arguments)?;
+    let mut sources = launcher.with_defaults(given_sources.clone());
+    let access = if arguments.print_config {
+        Access::Inspect
+    } else {
+        Access::Claim
+    };
+    select_data_dir(&mut sources, access);
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         // Validate the settings that are otherwise checked only when the server starts.
@@ -68,7 +73,12 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         launcher.print_ready_line();
         print_ready_line(ready);
     };
-    server.run(&sources, on_ready).map_err(Failure::new)
+    let after_reload = || mosquitto::data_dir::follow_reload(&given_sources, &data_dir);
+    server
+        .run_with_reload_hook(&sources, on_ready, &after_reload)
+        .map_err(Failure::new)?;
+    mosquitto::relocation::finish(&data_dir);
+    Ok(())
 }
 
 /// Prints the line `menzil ready …` with the listeners' addresses, for scripts that wait for it.
@@ -142,12 +152,13 @@ pub(crate) fn setting_sources(arguments: &ServerArguments) -> Result<Sources, Fa
 
 /// The data directory of a server that is started without flags in this environment.
 pub(crate) fn configured_data_dir() -> Result<std::path::PathBuf, String> {
-    let sources = Sources {
+    let mut sources = Sources {
         environment: environment(),
         ..Sources::default()
     };
+    select_data_dir(&mut sources, Access::Inspect);
     let settings = config::load(&sources).map_err(|error| error.to_string())?;
-    Ok(mosquitto::data_dir::find(&sources).unwrap_or(settings.data_dir))
+    Ok(settings.data_dir)
 }
 
 fn environment() -> Vec<(String, String)> {

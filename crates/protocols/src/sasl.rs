@@ -90,6 +90,9 @@ impl Response {
         let protocol = connection.client_protocol();
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
+            Mechanism::Anonymous if !node.settings.amqp_anonymous_password.is_empty() => {
+                Secret::new(node.settings.amqp_anonymous_password.as_str())
+            }
             // Without a configured anonymous user, the client logs in as `guest` with the default
             // password. That grants nothing beyond RabbitMQ's well-known default login.
             Mechanism::Anonymous if node.settings.amqp_anonymous_user.is_empty() => {

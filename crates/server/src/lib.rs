@@ -30,6 +30,8 @@ pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
 pub use menzil_node::auth::users::Users;
 pub use menzil_node::driver::recovery::inventory::InferredInventory as Census;
 pub use menzil_node::startup::format_advice;
+#[doc(hidden)]
+pub use menzil_node::startup::lock_directory;
 pub use server::{Ready, Server, StartError};
 
 // These items are for Menzil's own crates, and are not part of the stable interface.

@@ -195,9 +195,6 @@ async fn try_reload(
         }
     }
     log::reload(&applied.settings, &settings);
-    if file == FileKind::Mosquitto {
-        link_data_dir(&node.settings.data_dir, &settings.data_dir);
-    }
     applied.settings = settings;
     applied.listeners = listeners;
 
@@ -224,32 +221,6 @@ async fn try_reload(
         listeners: serving.open_listener_names(),
         after_restart: changes.after_restart.into_iter().collect(),
     })
-}
-
-/// Mosquitto saves its data in the `persistence_location` of its last reload. A link from there lets the
-/// next start find Menzil's.
-fn link_data_dir(current: &Path, reloaded: &Path) {
-    if reloaded.symlink_metadata().is_ok() {
-        return;
-    }
-    let linked = std::path::absolute(current)
-        .and_then(|target| std::os::unix::fs::symlink(target, reloaded));
-    let current = current.display().to_string();
-    let reloaded = reloaded.display().to_string();
-    match linked {
-        Ok(()) => log::warn(
-            "the new data directory is a link to the current one: to move the data, stop the server and replace the link",
-            &[("link", &reloaded), ("data", &current)],
-        ),
-        Err(error) => log::error(
-            "the next start will not find the data: stop the server, and move it to the new data directory",
-            &[
-                ("from", &current),
-                ("to", &reloaded),
-                ("why", &error.to_string()),
-            ],
-        ),
-    }
 }
 
 fn replaces_restrictions(old: &Settings, new: &Settings) -> bool {

@@ -181,6 +181,17 @@ impl Server {
     /// Serves until a stop is requested, then shuts down cleanly. `ready` is called once clients
     /// can connect; `sources` are read again on SIGHUP.
     pub fn run(self, sources: &Sources, ready: impl FnOnce(&Ready)) -> Result<(), StartError> {
+        self.run_with_reload_hook(sources, ready, &|| {})
+    }
+
+    /// As [`run`](Self::run), and calls `after_reload` after each reload that succeeds.
+    #[doc(hidden)]
+    pub fn run_with_reload_hook(
+        self,
+        sources: &Sources,
+        ready: impl FnOnce(&Ready),
+        after_reload: &dyn Fn(),
+    ) -> Result<(), StartError> {
         let Self {
             node,
             ingest,
@@ -232,7 +243,20 @@ impl Server {
                 tasks.push(tokio::spawn(socket.serve(Arc::clone(&node), api.clone())));
             }
 
-            serve_clients(&admin, &api, listeners, tasks, &mut signals, sources, ready).await;
+            let reloading = Reloading {
+                sources,
+                after_reload,
+            };
+            serve_clients(
+                &admin,
+                &api,
+                listeners,
+                tasks,
+                &mut signals,
+                reloading,
+                ready,
+            )
+            .await;
             Ok::<_, StartError>(path)
         })?;
 
@@ -339,6 +363,12 @@ fn start_backup(
         .map_err(|error| StartError::failed(format!("cannot start threads: {error}")))
 }
 
+/// What a reload reads, and what follows it.
+struct Reloading<'a> {
+    sources: &'a Sources,
+    after_reload: &'a dyn Fn(),
+}
+
 /// Accepts clients until a stop is requested, and then closes their connections.
 async fn serve_clients(
     admin: &Admin,
@@ -346,7 +376,7 @@ async fn serve_clients(
     listeners: Listeners,
     mut tasks: Vec<JoinHandle<()>>,
     signals: &mut Signals,
-    sources: &Sources,
+    reloading: Reloading<'_>,
     ready: impl FnOnce(&Ready),
 ) {
     let node = &admin.node;
@@ -359,7 +389,7 @@ async fn serve_clients(
     ready(&listening);
     systemd::notify("READY=1");
 
-    let mut applied = Applied::at_start(&node.settings, sources);
+    let mut applied = Applied::at_start(&node.settings, reloading.sources);
     let signal = loop {
         let waiting = tokio::select! {
             request = signals.next() => match request {
@@ -370,7 +400,10 @@ async fn serve_clients(
             // The stop was requested with `menzil ctl`.
             () = node.stop_requested.notified() => break "ctl",
         };
-        let outcome = reload(node, &mut serving, sources, &mut applied).await;
+        let outcome = reload(node, &mut serving, reloading.sources, &mut applied).await;
+        if outcome.is_ok() {
+            (reloading.after_reload)();
+        }
         for sender in waiting {
             // The client may have left.
             let _ = sender.send(outcome.clone());

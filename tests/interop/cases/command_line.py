@@ -42,6 +42,6 @@ def linked_programs(folder):
     for name in "ctl", "admin", "-diagnostics", "-plugins", "-queues", "-upgrade", "-server":
         (folder / "bin" / f"rabbitmq{name}").symlink_to(os.path.abspath(binary()))
     (folder / "bin" / "mosquitto").symlink_to(os.path.abspath(binary()))
-    return os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}",
+    return os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}", "HOME": str(folder),
                          "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "enabled_plugins"),
                          "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf")}

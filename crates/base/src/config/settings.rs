@@ -484,6 +484,8 @@ declare_settings! {
     /// The user that `ANONYMOUS` logs in as, without a password. If empty, the login is treated as
     /// `guest` with password `guest`.
     amqp_anonymous_user: String = String::new(), Rule::Text;
+    /// If set, the mechanism ANONYMOUS succeeds only while its user has this password.
+    amqp_anonymous_password: String = String::new(), Rule::Passphrase, Redacted;
     /// Listeners whose connections begin with a PROXY header, such as `amqp_tls` or
     /// `mqtt_listeners.edge`.
     proxy_listeners: Vec<String> = Vec::new(), Rule::Names;

@@ -85,6 +85,12 @@ impl Target {
         self.key_file.as_deref()
     }
 
+    /// Whether a flag or a variable gives the address of the server.
+    pub(crate) fn has_address(&self) -> bool {
+        let has_flag = self.url.is_some() || self.host.is_some() || self.port.is_some();
+        has_flag || local::env_var("MENZIL_URL").is_some()
+    }
+
     /// The server at a URL, which may contain a login and a path prefix.
     pub fn at(url: String, ca_file: Option<PathBuf>) -> Self {
         Self {

@@ -39,7 +39,7 @@ impl Launcher {
                 ("RABBITMQ_CONFIG_FILE", config_file),
                 (
                     RabbitMqVariables::PACKAGE_VARIABLE,
-                    "/var/lib/rabbitmq".to_owned(),
+                    super::local_nodes::PACKAGE_HOME.to_owned(),
                 ),
             ],
             pid_file: None,

@@ -1,6 +1,7 @@
 //! `mosquitto`: the server with mosquitto's flags.
 
 pub(crate) mod data_dir;
+pub(crate) mod relocation;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -59,12 +60,14 @@ pub(super) fn run() -> Result<(), Failure> {
         let Some(reason) = reason.flatten() else {
             return server::run(&server_arguments, &launcher);
         };
-        let data = data_dir::temporary()?;
+        let mut data = data_dir::temporary()?;
         warn(&format!(
             "{reason}, so the data is kept only until the server stops: set persistence_location to another directory to keep it"
         ));
         launcher.default_variables = vec![("MENZIL_DATA_DIR", data.path().display().to_string())];
-        return server::run(&server_arguments, &launcher);
+        let outcome = server::run(&server_arguments, &launcher);
+        data.disable_cleanup(relocation::is_planned(data.path()));
+        return outcome;
     }
     // Without a configuration file, mosquitto stores no data and opens only its MQTT port. Menzil
     // does the same, so that several instances can run at once.

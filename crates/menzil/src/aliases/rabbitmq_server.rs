@@ -7,13 +7,15 @@ use std::sync::OnceLock;
 use clap::Parser;
 use menzil_base::config::{self, RabbitMqVariables, Sources};
 
-use super::claim::Owner;
-use super::{Launcher, daemon};
+use super::claim::{Access, DATA_DIR_VARIABLE, Owner};
+use super::{Launcher, daemon, local_nodes};
 use crate::cli::ServerArguments;
 use crate::{Failure, server};
 
-/// The node that the option `-n` of a command names.
-static SELECTED_NODE: OnceLock<String> = OnceLock::new();
+const DEFAULT_NAME: &str = "rabbit";
+
+/// Is set in RabbitMQ's commands, to the value of their option `-n`.
+static SELECTED_NODE: OnceLock<Option<String>> = OnceLock::new();
 
 /// Run the Menzil broker with RabbitMQ's configuration files
 #[derive(Parser)]
@@ -48,33 +50,83 @@ pub(super) fn run(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
         return daemon::start(Path::new(log_directory.unwrap_or("/var/log/rabbitmq")));
     }
     launcher.pid_file = variables.get("RABBITMQ_PID_FILE").map(PathBuf::from);
-    if let Some(usual) = variables.data_dir()
-        && let Some(owner) = owner(&variables, variables.get("RABBITMQ_NODENAME"))
-        && config::load(&sources).is_ok_and(|settings| settings.data_dir == usual)
-        && let Some(directory) = owner.claim_or_move_aside(&usual, |_| false)
-    {
-        let variable = ("MENZIL_DATA_DIR", directory.display().to_string());
-        let marker = (RabbitMqVariables::FURTHER_NODE_VARIABLE, "1".to_owned());
-        launcher.default_variables.extend([variable, marker]);
-    }
     server::run(&arguments.server, &launcher)
 }
 
+/// Returns the variables that keep a server with RabbitMQ's settings apart from other nodes.
+pub(super) fn node_variables(sources: &Sources, access: Access) -> Vec<(&'static str, String)> {
+    let Some(variables) = server_variables(sources) else {
+        return Vec::new();
+    };
+    let Ok(settings) = config::load(sources) else {
+        return Vec::new();
+    };
+    let name = short_name(variables.get("RABBITMQ_NODENAME"));
+    let usual = &settings.data_dir;
+    let directory = owner(&variables, name)
+        .filter(|_| variables.data_dir().as_ref() == Some(usual))
+        .and_then(|owner| match access {
+            Access::Claim => owner.claim_or_move_aside(usual, |_| false),
+            Access::Inspect => Some(owner.directory(usual)).filter(|directory| directory != usual),
+        });
+
+    let mut node_variables = Vec::new();
+    let is_rabbitmq_server = variables.get(RabbitMqVariables::PACKAGE_VARIABLE).is_some();
+    let has_neighbour = || local_nodes::running().iter().any(|node| node.name != name);
+    if directory.is_some() || (is_rabbitmq_server && access == Access::Claim && has_neighbour()) {
+        node_variables.push((RabbitMqVariables::FURTHER_NODE_VARIABLE, "1".to_owned()));
+    }
+    if let Some(directory) = directory {
+        node_variables.push((DATA_DIR_VARIABLE, directory.display().to_string()));
+    }
+    if is_rabbitmq_server
+        && access == Access::Claim
+        && settings.socket_link.as_os_str().is_empty()
+        && let Some(link) = local_nodes::link_path(name)
+    {
+        node_variables.push(("MENZIL_SOCKET_LINK", link.display().to_string()));
+    }
+    node_variables
+}
+
+/// Returns RabbitMQ's variables, unless the server has neither those nor its file.
+fn server_variables(sources: &Sources) -> Option<RabbitMqVariables> {
+    const FILE_VARIABLE: &str = "RABBITMQ_CONFIG_FILE";
+    let mut environment = sources.environment.clone();
+    if let Some(file) = sources
+        .explicit_file()
+        .filter(|file| file.ends_with("rabbitmq.conf"))
+    {
+        environment.retain(|(name, _)| name != FILE_VARIABLE);
+        environment.push((FILE_VARIABLE.to_owned(), file.display().to_string()));
+    }
+    let is_selector = |variable: &(String, String)| {
+        [FILE_VARIABLE, "RABBITMQ_MNESIA_BASE"].contains(&variable.0.as_str())
+    };
+    environment
+        .iter()
+        .any(is_selector)
+        .then(|| RabbitMqVariables::read(&environment).ok())?
+}
+
+/// Returns a node's name without its host.
+fn short_name(node: Option<&str>) -> &str {
+    node.and_then(|node| node.split('@').next())
+        .unwrap_or(DEFAULT_NAME)
+}
+
 /// Returns `None` if the directory does not depend on the node's name.
-fn owner(variables: &RabbitMqVariables, node: Option<&str>) -> Option<Owner> {
+fn owner(variables: &RabbitMqVariables, name: &str) -> Option<Owner> {
     // The image, which sets `MENZIL_DEFAULTS`, has one broker.
     let is_fixed = ["RABBITMQ_MNESIA_DIR", "MENZIL_DATA_DIR", "MENZIL_DEFAULTS"]
         .into_iter()
-        .any(|name| variables.get(name).is_some());
-    let name = node.unwrap_or("rabbit").split('@').next()?;
+        .any(|variable| variables.get(variable).is_some());
     (!is_fixed).then(|| Owner::new("node", name, ""))
 }
 
 /// Makes [`data_dir`] return the directory of this node.
 pub(super) fn select_node(node: Option<&str>) {
-    if let Some(node) = node {
-        SELECTED_NODE.get_or_init(|| node.to_owned());
-    }
+    SELECTED_NODE.get_or_init(|| node.map(str::to_owned));
 }
 
 /// Returns the name that a command has in place of `-n`, unless Menzil's own variables select the server.
@@ -92,26 +144,62 @@ pub(super) fn default_node() -> Option<String> {
     {
         return None;
     }
-    let node = variable("RABBITMQ_NODENAME")?;
-    node.split('@').next().map(str::to_owned)
+    // The default `rabbitmq-env.conf` may be left over from RabbitMQ, so only a chosen one counts.
+    let from_chosen_file = || {
+        variable("RABBITMQ_CONF_ENV_FILE")?;
+        command_variables()?
+            .get("RABBITMQ_NODENAME")
+            .map(str::to_owned)
+    };
+    let node = variable("RABBITMQ_NODENAME").or_else(from_chosen_file)?;
+    Some(short_name(Some(&node)).to_owned())
+}
+
+fn command_variables() -> Option<RabbitMqVariables> {
+    RabbitMqVariables::read(&sources().ok()?.environment).ok()
+}
+
+/// Returns the data directory of the node that a command is for.
+pub(crate) fn data_dir() -> Option<PathBuf> {
+    let variables = command_variables()?;
+    let own_name = short_name(variables.get("RABBITMQ_NODENAME"));
+    let Some(selected) = SELECTED_NODE.get() else {
+        return data_dir_by_variables(&variables, own_name);
+    };
+    let name = short_name(selected.as_deref().or(Some(own_name)));
+    // Two nodes can have the same name, and then only the variables tell them apart.
+    let is_located = name == own_name
+        && ["RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"]
+            .into_iter()
+            .any(|variable| variables.get(variable).is_some());
+    let by_name = || {
+        local_nodes::running()
+            .into_iter()
+            .find(|node| node.name == name)
+    };
+    if !is_located && let Some(node) = by_name() {
+        return Some(node.data_dir);
+    }
+    data_dir_by_variables(&variables, name)
 }
 
 /// Returns the data directory that RabbitMQ's variables select for `rabbitmq-server`.
-pub(crate) fn data_dir() -> Option<PathBuf> {
-    let variables = RabbitMqVariables::read(&sources().ok()?.environment).ok()?;
+fn data_dir_by_variables(variables: &RabbitMqVariables, name: &str) -> Option<PathBuf> {
     let usual = variables.data_dir()?;
-    let directory_of = |node| owner(&variables, node).map(|owner| owner.directory(&usual));
-    let selected = SELECTED_NODE
-        .get()
-        .and_then(|node| directory_of(Some(node)));
+    let directory_of = |name| owner(variables, name).map(|owner| owner.directory(&usual));
     // The name that Menzil gives itself by default belongs to no directory.
-    let is_default_name = SELECTED_NODE
-        .get()
-        .is_some_and(|node| node.split('@').next() == Some("menzil"));
-    selected
-        .filter(|directory| directory.exists() || !is_default_name)
-        .or_else(|| directory_of(variables.get("RABBITMQ_NODENAME")))
+    directory_of(name)
+        .filter(|directory| directory.exists() || name != "menzil")
+        .or_else(|| directory_of(short_name(variables.get("RABBITMQ_NODENAME"))))
         .or(Some(usual))
+}
+
+/// Whether a command is for a node that runs beside the usual one.
+pub(super) fn is_further_node_selected() -> bool {
+    let selected = SELECTED_NODE.get().cloned().flatten().or_else(default_node);
+    let name = short_name(selected.as_deref());
+    let nodes = local_nodes::running();
+    name != DEFAULT_NAME && nodes.iter().any(|node| node.name != name)
 }
 
 /// Returns the sources of the settings of `rabbitmq-server`, for a command that looks for it.

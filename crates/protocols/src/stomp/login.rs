@@ -91,10 +91,9 @@ impl Connection {
     fn take_credentials(&mut self, connect: &mut Connect) -> Option<Credentials> {
         // As in RabbitMQ, a passcode alone is that of the default user, if that has a password.
         let settings = &self.state.node.settings;
-        if connect.login.is_none()
-            && connect.passcode.is_some()
-            && !settings.stomp_default_pass.is_empty()
-        {
+        let has_password =
+            !settings.stomp_default_pass.is_empty() || settings.stomp_default_user == GUEST;
+        if connect.login.is_none() && connect.passcode.is_some() && has_password {
             connect.login = Some(settings.stomp_default_user.as_bytes().to_vec());
         }
         let password = Secret::new(connect.passcode.take().unwrap_or_else(|| GUEST.into()));

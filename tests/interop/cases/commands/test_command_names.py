@@ -8,7 +8,9 @@ import os
 import re
 import signal
 import subprocess
+import tempfile
 import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -315,9 +317,9 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
     with server("a.conf", "a.db") as first, server("b.conf", "b.db") as second:
         assert first.listeners["data"] == f"{sh.folder}/db/menzil"
         assert second.listeners["data"] == f"{sh.folder}/db/menzil-b.db"
-    for name, persistence_file in ("copy.conf", "a.db"), ("a.conf", "renamed.db"):
-        with server(name, persistence_file) as same:
-            assert same.listeners["data"] == first.listeners["data"]
+    with server("copy.conf", "a.db") as same, server("a.conf", "renamed.db") as renamed:
+        assert same.listeners["data"] == first.listeners["data"]
+        assert renamed.listeners["data"] == f"{sh.folder}/db/menzil-renamed.db"
     for name in "a.conf", "copy.conf":
         (sh.folder / name).unlink()
     with server("b.conf", "b.db") as again, server("c.conf", "old/a.db") as third:
@@ -348,6 +350,73 @@ def test_menzil_server_keeps_to_the_owner_of_a_data_directory_and_follows_a_relo
         sh(f"{menzil} ctl --data-dir old/menzil reload")
     with server("a"):
         assert sh(f"env MENZIL_CONFIG=a.conf {menzil} ctl -s list_vhosts").split() == ["/", "of-a"]
+    for name, keys in ("c", "persistence false"), ("a", "persistence true\npersistence_file other.db"):
+        (sh.folder / f"{name}.conf").write_text(f"{keys}\npersistence_location {sh.folder}/new\n")
+        with server(name):
+            assert sh(f"env MENZIL_CONFIG={name}.conf {menzil} ctl -s list_vhosts").split() == ["/"]
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["stop", "kill"])
+@pytest.mark.parametrize("change", ["location", "file", "earlier", "shared", "temporary", "filesystem"])
+def test_the_data_moves_to_the_place_that_the_last_reload_names(sh, change, is_killed):
+    del sh.env["MENZIL_DATA_DIR"]
+    sh.env |= {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_AMQP": "off", "MENZIL_HTTP": "off", "MENZIL_METRICS": "off",
+               "TMPDIR": str(sh.folder)}
+
+    def write(name, location, file):
+        location.mkdir(exist_ok=True)
+        persistence = f"persistence true\npersistence_file {file}\n" if file else ""
+        (sh.folder / name).write_text(f"{persistence}persistence_location {location}\n")
+
+    def server(name):
+        return sh.server(f"mosquitto -c {name}", "running")
+
+    def ctl(process, command):
+        return sh(f"{os.environ['INTEROP_BINARY']} ctl --data-dir {process.listeners['data']} {command}")
+
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other_filesystem:
+        old = Path(other_filesystem) / "old" if change == "filesystem" else sh.folder / "old"
+        new = old if change == "file" else sh.folder / "new"
+        # This broker has the usual directory in one of the places.
+        neighbour = {"earlier": (new, "new.db"), "shared": (new, "other.db"), "temporary": (old, "other.db")}.get(change)
+        if neighbour:
+            write("other.conf", *neighbour)
+            with server("other.conf") as other:
+                ctl(other, "add_vhost other")
+
+        write("own.conf", old, None if change == "temporary" else "old.db")
+        with server("own.conf") as first:
+            ctl(first, "add_vhost own")
+            write("own.conf", new, "new.db")
+            ctl(first, "reload")
+            assert "own" in sh(f"env MENZIL_CONFIG=own.conf {os.environ['INTEROP_BINARY']} ctl -s list_vhosts")
+            if is_killed:
+                first.kill()
+        assert Path(first.listeners["data"]).exists() == (is_killed or change == "file")
+        with server("own.conf") as second:
+            assert ctl(second, "-s list_vhosts").split() == ["/", "own"]
+            assert Path(second.listeners["data"]).resolve().parent == new
+        if change == "earlier":
+            assert (new / "menzil.replaced-1/format").exists()
+        elif neighbour:
+            with server("other.conf") as other:
+                assert ctl(other, "-s list_vhosts").split() == ["/", "other"]
+
+
+def test_a_command_finds_a_node_by_its_name_without_its_variables(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    only_amqp(sh)
+
+    def node(name):
+        variables = f"RABBITMQ_NODENAME={name} RABBITMQ_MNESIA_BASE={sh.folder}/{name}"
+        return sh.server(f"env {variables} rabbitmq-server", "Server startup complete")
+
+    with node("rabbit"), node("hare"):
+        for name in "rabbit", "hare":
+            sh(f"rabbitmqctl -n {name} add_vhost of-{name}")
+        assert sh("rabbitmqctl -s list_vhosts").split() == ["/", "of-rabbit"]
+        with_other_base = f"env RABBITMQ_MNESIA_BASE={sh.folder}/rabbit rabbitmqctl -s -n hare list_vhosts"
+        assert sh(with_other_base).split() == ["/", "of-hare"]
 
 
 def test_each_node_name_has_its_own_data_and_commands(sh):
@@ -365,6 +434,12 @@ def test_each_node_name_has_its_own_data_and_commands(sh):
             sh(f"env RABBITMQ_MNESIA_BASE={sh.folder}/m rabbitmqctl -n hare add_vhost of-hare")
             assert "of-hare" in sh("env RABBITMQ_NODENAME=hare rabbitmqctl list_vhosts")
             assert "of-hare" not in sh("rabbitmqctl list_vhosts") + sh("rabbitmqctl -n rabbit@localhost list_vhosts")
+
+    menzil = os.environ["INTEROP_BINARY"]
+    as_hare = f"env RABBITMQ_NODENAME=hare MENZIL_READY_LINE=Started {menzil} server --config rabbitmq.conf"
+    assert tomllib.loads(sh(f"{as_hare} --print-config"))["data_dir"] == hare.listeners["data"]
+    with sh.server(as_hare, "Started") as native:
+        assert native.listeners["data"] == hare.listeners["data"]
 
     # The owner of an earlier release's data is unknown, so nobody can take it from the others.
     (sh.folder / "m/menzil/.owner").unlink()

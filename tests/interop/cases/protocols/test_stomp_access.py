@@ -42,6 +42,11 @@ def test_the_default_user_is_not_for_foreign_pages_or_proxies(menzil, header):
     assert outcome(menzil, web(menzil, **header), **add_user(menzil, "ada")) == "ada"
 
 
+def test_a_passcode_without_a_login_is_checked(menzil):
+    assert outcome(menzil, web(menzil), passcode="guest") == "guest"
+    assert "Access refused for user 'guest'" in outcome(menzil, web(menzil), passcode="wrong")
+
+
 def test_certificates_proxies_and_origins(node, pki):
     broker = node(**LISTENERS, stomp_tls="127.0.0.1:0", stomp_wss="127.0.0.1:0", tls_client_ca=pki.ca,
                   tls_certificate=pki.settings["tls_certificate"], tls_key=pki.settings["tls_key"],

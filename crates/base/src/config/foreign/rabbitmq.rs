@@ -286,7 +286,17 @@ pub(in crate::config) fn translate(
         apply_trust_store_plugin(enabled, &mut entries, &mut out);
     }
     let anonymous_password = access::anonymous_password(&entries).to_owned();
+    let amqp_password = entries
+        .get("anonymous_login_pass")
+        .map(|entry| entry.value.clone());
     let mut out = translate_entries(entries, out)?;
+    let has_amqp_login = amqp_password.is_some() || out.table.contains_key("amqp_anonymous_user");
+    if has_amqp_login && environment.get("MENZIL_AMQP_ANONYMOUS_USER").is_none() {
+        out.set_derived(
+            "amqp_anonymous_password",
+            amqp_password.as_deref().unwrap_or("guest"),
+        );
+    }
     // Local anonymous clients need that password too, unless the operator has made other rules for them.
     let has_own_rules = ["MENZIL_MQTT_ANONYMOUS", "MENZIL_MQTT_ANONYMOUS_USER"]
         .into_iter()

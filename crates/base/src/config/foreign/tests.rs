@@ -47,6 +47,9 @@ fn assert_settings(files: &[(&str, &str)], variables: &str, expected: &str) {
     reloaded
         .mqtt_anonymous_password
         .clone_from(&settings.mqtt_anonymous_password);
+    reloaded
+        .amqp_anonymous_password
+        .clone_from(&settings.amqp_anonymous_password);
     assert_eq!((reloaded, notices), (settings, Vec::new()));
 }
 
@@ -399,6 +402,24 @@ fn ldap_queries_stop_the_start_only_if_they_restrict_access() {
         )
         .is_ok()
     );
+}
+
+#[test]
+fn the_anonymous_amqp_user_needs_its_password() {
+    for (keys, variables, password) in [
+        ("", "", ""),
+        ("anonymous_login_user = app", "", "guest"),
+        ("anonymous_login_pass = pw", "", "pw"),
+        (
+            "anonymous_login_user = app",
+            "MENZIL_AMQP_ANONYMOUS_USER=app",
+            "",
+        ),
+    ] {
+        let (settings, notices) = load(&[("rabbitmq.conf", keys)], variables).unwrap();
+        assert_eq!(settings.amqp_anonymous_password, password, "{keys}");
+        assert_eq!(notices.len(), 0);
+    }
 }
 
 #[test]

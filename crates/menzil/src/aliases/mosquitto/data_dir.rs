@@ -8,19 +8,16 @@ use std::fs::Permissions;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use menzil_base::config::{self, FileKind, Sources};
 use tempfile::TempDir;
 
+use super::relocation::{self, Destination};
 use crate::Failure;
-use crate::aliases::claim::{Owner, PRIVATE_MODE};
+use crate::aliases::claim::{DATA_DIR_VARIABLE, Owner, PRIVATE_MODE, has_server};
 
-const DATA_DIR_VARIABLE: &str = "MENZIL_DATA_DIR";
 /// The kind of owner for a broker without persistence.
 const CONFIGURATION: &str = "configuration";
-/// How long another server in the same data directory may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A `mosquitto.conf` that selects its data directory itself.
 struct Configuration {
@@ -50,39 +47,90 @@ impl Configuration {
         })
     }
 
-    fn persistent_owner(&self) -> Option<Owner> {
-        Some(Owner::new(
-            "persistence_file",
-            self.persistence_file.as_ref()?,
-            &self.file,
-        ))
+    fn owner_without_persistence(&self) -> Owner {
+        Owner::new(CONFIGURATION, &self.file, &self.file)
+    }
+
+    /// Whether the usual directory is that of this file, from a time when it had persistence.
+    fn has_had_persistence(&self) -> bool {
+        Owner::of(&self.usual_directory).is_ok_and(|owner| owner.file == self.file)
+    }
+
+    /// Returns the place of the data, or `None` without persistence.
+    fn destination(self) -> Option<Destination> {
+        Some(Destination {
+            owner: Owner::new("persistence_file", &self.persistence_file?, &self.file),
+            usual: self.usual_directory,
+        })
     }
 }
 
-/// Claims the data directory of a `mosquitto.conf` with persistence, and selects another if that belongs
-/// to another broker.
-pub(crate) fn claim(sources: &mut Sources) {
-    if let Some(configuration) = Configuration::read(sources)
-        && let Some(owner) = configuration.persistent_owner()
-        // A file that turns persistence on or renames its `persistence_file` keeps its data.
-        && let Some(directory) = owner.claim_or_move_aside(&configuration.usual_directory, |other| other.file == owner.file)
+/// Claims the data directory of a `mosquitto.conf`. Returns another if the usual one is another broker's.
+pub(crate) fn claim(sources: &Sources) -> Option<PathBuf> {
+    let configuration = Configuration::read(sources)?;
+    if configuration.persistence_file.is_some() {
+        return claim_with_persistence(&configuration.destination()?);
+    }
+    if configuration.has_had_persistence() {
+        return None;
+    }
+    configuration
+        .owner_without_persistence()
+        .claim_or_move_aside(&configuration.usual_directory, is_gone)
+}
+
+/// A file that no longer exists may be the present one under an earlier name.
+fn is_gone(owner: &Owner) -> bool {
+    owner.is_of_kind(CONFIGURATION) && !Path::new(&owner.file).exists()
+}
+
+fn claim_with_persistence(destination: &Destination) -> Option<PathBuf> {
+    let Destination { owner, usual } = destination;
+    if let Some(source) = destination.awaited_directory()
+        && !relocation::finish(&source)
     {
-        let variable = (
-            DATA_DIR_VARIABLE.to_owned(),
-            directory.display().to_string(),
-        );
-        sources.environment.push(variable);
+        return Some(source);
     }
+    let directory = owner.directory(usual);
+    match Destination::of(&directory) {
+        // The data is that of a broker that has left this place.
+        Some(next) if next.owner.file != owner.file && directory == *usual => {
+            return Some(owner.directory_beside(usual));
+        }
+        // The file has returned to this place.
+        Some(_) if !has_server(&directory) => relocation::cancel(&directory),
+        Some(_) | None => {}
+    }
+    // A file that turns persistence on keeps its data.
+    let is_own = |other: &Owner| {
+        other.is_of_kind(CONFIGURATION) && other.file == owner.file && !has_server(usual)
+    };
+    owner.claim_or_move_aside(usual, is_own)
 }
 
-/// Returns the data directory of a `mosquitto.conf` with persistence, and changes nothing.
+/// Returns the data directory of a `mosquitto.conf`, and changes nothing.
 pub(crate) fn find(sources: &Sources) -> Option<PathBuf> {
     let configuration = Configuration::read(sources)?;
-    Some(
-        configuration
-            .persistent_owner()?
-            .directory(&configuration.usual_directory),
-    )
+    let usual = &configuration.usual_directory;
+    if configuration.persistence_file.is_none() {
+        let is_usual = configuration.has_had_persistence()
+            || Owner::of(usual).is_ok_and(|owner| is_gone(&owner));
+        return (!is_usual).then(|| configuration.owner_without_persistence().directory(usual));
+    }
+    let destination = configuration.destination()?;
+    let awaited = destination.awaited_directory();
+    Some(awaited.unwrap_or_else(|| destination.owner.directory(&destination.usual)))
+}
+
+/// Makes the next start find the data in `current`, even if the reloaded file names another place.
+pub(crate) fn follow_reload(sources: &Sources, current: &Path) {
+    let Some(configuration) = Configuration::read(sources) else {
+        return;
+    };
+    relocation::cancel(current);
+    if let Some(destination) = configuration.destination() {
+        relocation::plan(current, &destination);
+    }
 }
 
 /// Claims the data directory of a `mosquitto.conf` without persistence, or says why it cannot be used.
@@ -92,20 +140,15 @@ pub(super) fn reason_for_temporary(sources: &Sources) -> Option<String> {
         return None;
     }
     let directory = &configuration.usual_directory;
-    let own_file = &Owner::new(CONFIGURATION, &configuration.file, &configuration.file);
+    let own_file = &configuration.owner_without_persistence();
     let name = directory.display();
-    // A file that no longer exists may be this one under an earlier name.
-    let is_gone =
-        |owner: &Owner| owner.is_of_kind(CONFIGURATION) && !Path::new(&owner.file).exists();
     match own_file.claim(directory, is_gone) {
         Ok(owner) if owner != *own_file => {
             Some(format!("the data directory {name} belongs to the {owner}"))
         }
-        // A server that is starting or stopping does not answer. It may be this one's predecessor.
+        // A server that does not answer may be this one's predecessor.
         Ok(_) => {
-            let client = menzil_ctl::client_for_data_dir(directory, ANSWER_TIMEOUT);
-            let is_in_use = client.get(&["whoami"]).is_ok();
-            is_in_use.then(|| format!("another server uses the data directory {name}"))
+            has_server(directory).then(|| format!("another server uses the data directory {name}"))
         }
         // Stored messages must not seem to have vanished because their owner has changed.
         Err(_) if directory.join("format").exists() => None,

@@ -189,6 +189,9 @@ impl EnabledPlugins {
 /// Loading the settings can fail, for example while an image is built before its secrets exist. The
 /// result is then empty if the file exists, and otherwise has the default listeners.
 fn plugins_with_listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
+    if !has_file && rabbitmq_server::is_further_node_selected() {
+        return BTreeSet::new();
+    }
     let settings = rabbitmq_server::sources().ok().and_then(|mut sources| {
         sources
             .environment

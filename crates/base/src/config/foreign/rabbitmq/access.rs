@@ -286,13 +286,17 @@ fn translate_anonymous_user(
     {
         out.set("mqtt_anonymous_user", user, entry)?;
     }
-    let Some(entry) = entries.take("mqtt.allow_anonymous") else {
-        return Ok(());
-    };
-    if !entry.parse_boolean()? || is_anonymous_disabled {
-        return out.set("mqtt_anonymous", "never", &entry);
+    if let Some(entry) = entries.take("mqtt.allow_anonymous") {
+        if entry.parse_boolean()? && !is_anonymous_disabled {
+            allow_anonymous_mqtt(user, &entry, entries, out)?;
+        } else {
+            out.set("mqtt_anonymous", "never", &entry)?;
+        }
     }
-    allow_anonymous_mqtt(user, &entry, entries, out)
+    // The passwords have been read before, together with the variables that override them.
+    entries.take("anonymous_login_pass");
+    entries.take("mqtt.default_pass");
+    Ok(())
 }
 
 /// Returns the password with which RabbitMQ logs in anonymous MQTT clients.

@@ -74,7 +74,11 @@ fn needs_shell(line: &str) -> bool {
         .skip(1);
     let has_second_assignment =
         later_words.any(|word| word.split_once('=').is_some_and(|(name, _)| is_name(name)));
-    is_command || has_second_assignment || line.contains(['$', '`', ';']) || line.contains("=~")
+    is_command
+        || has_second_assignment
+        || line.contains(['$', '`', ';'])
+        || line.contains("=~")
+        || line.contains("<<")
 }
 
 fn is_name(text: &str) -> bool {

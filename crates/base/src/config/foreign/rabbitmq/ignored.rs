@@ -49,7 +49,6 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["stream.initial_credits", "stream.credits_"], "Menzil has its own flow control"),
     (&["deprecated_features."], "Menzil does not have this feature, or cannot turn it off"),
     (&["message_interceptors.", "mqtt.message_interceptors."], "Menzil does not have this interceptor"),
-    (&["anonymous_login_pass", "mqtt.default_pass"], "it is checked only for remote MQTT clients, with mqtt.allow_anonymous = true"),
     (&["stream.replication.", "stream.read_ahead", "stream.data_dir", "stream_"],
      "streams are stored and replicated like queues"),
     (&["amqp1_0."], "AMQP 1.0 is built in, as in RabbitMQ 4"),

@@ -32,7 +32,11 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");
-    match (user.filter(|user| user.value != "guest"), password) {
+    match (user, password) {
+        (None, None) => Ok(()),
+        (Some(user), Some(password)) if user.value == "guest" => {
+            out.set("stomp_default_pass", password.value.as_str(), &password)
+        }
         (Some(user), Some(password)) => {
             out.set("stomp_default_pass", password.value.as_str(), &password)?;
             let what =
@@ -40,16 +44,11 @@ fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Resul
             out.add_notice(&user, what.to_owned());
             out.set("stomp_default_user", user.value.as_str(), &user)
         }
-        (Some(user), None) => {
-            out.report_ignored(
-                &user,
-                "stomp.default_pass is not set, so clients need a login",
-            );
-            out.set("stomp_anonymous", "never", &user)
+        (Some(user), None) if user.value.is_empty() => out.set("stomp_anonymous", "never", &user),
+        (Some(entry), None) | (None, Some(entry)) => {
+            let reason = "clients need a login unless both stomp.default_user and stomp.default_pass are set";
+            out.report_ignored(&entry, reason);
+            out.set("stomp_anonymous", "never", &entry)
         }
-        (None, Some(password)) if password.value != "guest" => {
-            out.set("stomp_default_pass", password.value.as_str(), &password)
-        }
-        (None, _) => Ok(()),
     }
 }

@@ -34,6 +34,15 @@ fn terms_with_other_names_apply_as_their_keys() {
 }
 
 #[test]
+fn stomp_needs_a_login_without_a_default_user() {
+    for user in ["", r#"{login, "guest"}"#, r#"{passcode, "guest"}"#] {
+        let terms = format!("[{{rabbitmq_stomp, [{{default_user, [{user}]}}]}}].");
+        let (settings, _) = load(&[("rabbitmq.config", &terms)], "").unwrap();
+        assert_eq!(settings.stomp_anonymous, crate::config::Anonymous::Never);
+    }
+}
+
+#[test]
 fn terms_apply_as_their_keys() {
     assert_equivalent(
         r#"[{rabbit, [{heartbeat, 0}, {max_message_size, 1048576}, {consumer_timeout, undefined},

@@ -100,6 +100,11 @@ pub(super) fn convert(key: &str, term: &Term) -> Option<Pairs> {
         "default_user_tags" if term.as_list()?.is_empty() => {
             Some(single(&format!("{key}.administrator"), "false"))
         }
+        "default_user"
+            if key == "stomp.default_user" && term.as_list().is_some_and(<[Term]>::is_empty) =>
+        {
+            Some(single(key, ""))
+        }
         // Without any entry, the defaults would apply.
         "auth_backends" | "auth_mechanisms" if term.as_list()?.is_empty() => None,
         "load_definitions" | "http_log_dir" if term.as_scalar() == Some("none") => Some(Vec::new()),
