@@ -20,7 +20,7 @@ use super::{mosquitto, rabbitmq_server};
 pub(super) const DATA_DIR_VARIABLE: &str = "MENZIL_DATA_DIR";
 pub(super) const PRIVATE_MODE: u32 = 0o700;
 /// How long another server may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the choice of a data directory may write to the disk.
 #[derive(Clone, Copy, PartialEq)]

@@ -5,7 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::claim::has_server;
+use serde_json::Value;
+
+use super::claim::{ANSWER_TIMEOUT, has_server};
 
 pub(super) const PACKAGE_HOME: &str = "/var/lib/rabbitmq";
 const LINK_PREFIX: &str = ".menzil-node-";
@@ -14,6 +16,19 @@ pub(super) struct LocalNode {
     /// The name without the host.
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
+}
+
+impl LocalNode {
+    pub(super) fn has_only_amqp(&self) -> bool {
+        let client = menzil_ctl::client_for_data_dir(&self.data_dir, ANSWER_TIMEOUT);
+        let overview = client.get(&["overview"]).unwrap_or_default();
+        let is_amqp = |listener: &Value| {
+            let protocol = listener.get("protocol").and_then(Value::as_str);
+            protocol.is_some_and(|protocol| protocol.starts_with("amqp"))
+        };
+        let listeners = overview.get("listeners").and_then(Value::as_array);
+        listeners.is_some_and(|listeners| listeners.iter().all(is_amqp))
+    }
 }
 
 /// Returns the path for a node's link, unless the home directory is not writable.

@@ -1,11 +1,13 @@
 //! `rabbitmq-server`, and the data directory in which the commands find it.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use clap::Parser;
-use menzil_base::config::{self, RabbitMqVariables, Sources};
+use menzil_base::config::{self, Protocol, RabbitMqVariables, Settings, Sources};
 
 use super::claim::{Access, DATA_DIR_VARIABLE, Owner};
 use super::{Launcher, daemon, local_nodes};
@@ -73,7 +75,9 @@ pub(super) fn node_variables(sources: &Sources, access: Access) -> Vec<(&'static
     let mut node_variables = Vec::new();
     let is_rabbitmq_server = variables.get(RabbitMqVariables::PACKAGE_VARIABLE).is_some();
     let has_neighbour = || local_nodes::running().iter().any(|node| node.name != name);
-    if directory.is_some() || (is_rabbitmq_server && access == Access::Claim && has_neighbour()) {
+    let is_crowded_out =
+        || is_rabbitmq_server && has_neighbour() && has_occupied_plugin_port(&settings);
+    if directory.is_some() || (access == Access::Claim && is_crowded_out()) {
         node_variables.push((RabbitMqVariables::FURTHER_NODE_VARIABLE, "1".to_owned()));
     }
     if let Some(directory) = directory {
@@ -87,6 +91,18 @@ pub(super) fn node_variables(sources: &Sources, access: Access) -> Vec<(&'static
         node_variables.push(("MENZIL_SOCKET_LINK", link.display().to_string()));
     }
     node_variables
+}
+
+fn has_occupied_plugin_port(settings: &Settings) -> bool {
+    let is_occupied = |address| {
+        TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    };
+    let listeners = settings.listeners().unwrap_or_default();
+    listeners
+        .iter()
+        .filter(|listener| listener.protocol != Protocol::Amqp)
+        .flat_map(|listener| listener.address.each())
+        .any(is_occupied)
 }
 
 /// Returns RabbitMQ's variables, unless the server has neither those nor its file.
@@ -194,12 +210,17 @@ fn data_dir_by_variables(variables: &RabbitMqVariables, name: &str) -> Option<Pa
         .or(Some(usual))
 }
 
-/// Whether a command is for a node that runs beside the usual one.
+/// Whether a command is for a node that has no plugins without `enabled_plugins`.
 pub(super) fn is_further_node_selected() -> bool {
-    let selected = SELECTED_NODE.get().cloned().flatten().or_else(default_node);
-    let name = short_name(selected.as_deref());
-    let nodes = local_nodes::running();
-    name != DEFAULT_NAME && nodes.iter().any(|node| node.name != name)
+    let Some(variables) = command_variables() else {
+        return false;
+    };
+    let selected = SELECTED_NODE.get().and_then(Option::as_deref);
+    let name = short_name(selected.or_else(|| variables.get("RABBITMQ_NODENAME")));
+    match local_nodes::running().iter().find(|node| node.name == name) {
+        Some(node) => node.has_only_amqp(),
+        None => data_dir_by_variables(&variables, name) != variables.data_dir(),
+    }
 }
 
 /// Returns the sources of the settings of `rabbitmq-server`, for a command that looks for it.

@@ -419,6 +419,26 @@ def test_a_command_finds_a_node_by_its_name_without_its_variables(sh):
         assert sh(with_other_base).split() == ["/", "of-hare"]
 
 
+def test_a_node_has_no_default_plugins_only_if_another_has_their_ports(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    sh.env |= {"MENZIL_AMQP": "127.0.0.1:0", "MENZIL_MQTT": "off", "MENZIL_METRICS": "off", "MENZIL_STREAM": "off"}
+    (sh.folder / "rabbitmq.conf").write_text(f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {reserve_port()}\n")
+
+    def node(name):
+        variables = f"RABBITMQ_NODENAME={name} RABBITMQ_MNESIA_BASE={sh.folder}/{name}"
+        return sh.server(f"env {variables} rabbitmq-server", "Server startup complete")
+
+    with contextlib.ExitStack() as first:
+        first.enter_context(node("rabbit"))
+        with node("hare") as hare:
+            assert hare.listeners["http"] == "off"
+            first.close()
+            with node("rabbit") as again:
+                assert again.listeners["http"] != "off"
+            sh("rabbitmq-plugins -n hare enable rabbitmq_shovel")
+    assert (sh.folder / "enabled_plugins").read_text().strip() == "[rabbitmq_shovel]."
+
+
 def test_each_node_name_has_its_own_data_and_commands(sh):
     del sh.env["MENZIL_DATA_DIR"]
     only_amqp(sh)
@@ -435,6 +455,7 @@ def test_each_node_name_has_its_own_data_and_commands(sh):
             assert "of-hare" in sh("env RABBITMQ_NODENAME=hare rabbitmqctl list_vhosts")
             assert "of-hare" not in sh("rabbitmqctl list_vhosts") + sh("rabbitmqctl -n rabbit@localhost list_vhosts")
 
+    (sh.folder / "rabbitmq.conf").touch()
     menzil = os.environ["INTEROP_BINARY"]
     as_hare = f"env RABBITMQ_NODENAME=hare MENZIL_READY_LINE=Started {menzil} server --config rabbitmq.conf"
     assert tomllib.loads(sh(f"{as_hare} --print-config"))["data_dir"] == hare.listeners["data"]

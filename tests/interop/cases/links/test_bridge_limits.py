@@ -348,7 +348,7 @@ def test_a_transaction_beyond_the_limit_of_a_waiting_bridge_survives_a_crash(nod
     peer.abort()
     edge.start()
     assert "has not answered CONNECT" in status(edge, lambda one: one["blocked"])["blocked"]
-    assert "has not answered CONNECT" in str(edge.api().get("doctor"))
+    until(lambda: "has not answered CONNECT" in str(edge.api().get("doctor")))
     assert Peer(listener).answer(present=True).payloads(200) == numbers(0, 200)
 
 
