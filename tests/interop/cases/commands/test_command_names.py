@@ -422,13 +422,15 @@ def test_a_command_finds_a_node_by_its_name_without_its_variables(sh):
 def test_a_node_has_no_default_plugins_only_if_another_has_their_ports(sh):
     del sh.env["MENZIL_DATA_DIR"]
     sh.env |= {"MENZIL_AMQP": "127.0.0.1:0", "MENZIL_MQTT": "off", "MENZIL_METRICS": "off", "MENZIL_STREAM": "off"}
-    (sh.folder / "rabbitmq.conf").write_text(f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {reserve_port()}\n")
+    reserved = reserve_port("127.0.0.1")
+    port = reserved.getsockname()[1]
+    (sh.folder / "rabbitmq.conf").write_text(f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {port}\n")
 
     def node(name):
         variables = f"RABBITMQ_NODENAME={name} RABBITMQ_MNESIA_BASE={sh.folder}/{name}"
         return sh.server(f"env {variables} rabbitmq-server", "Server startup complete")
 
-    with contextlib.ExitStack() as first:
+    with reserved, contextlib.ExitStack() as first:
         first.enter_context(node("rabbit"))
         with node("hare") as hare:
             assert hare.listeners["http"] == "off"

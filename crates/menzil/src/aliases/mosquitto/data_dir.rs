@@ -51,6 +51,11 @@ impl Configuration {
         Owner::new(CONFIGURATION, &self.file, &self.file)
     }
 
+    /// Reads only a file that is certain to be mosquitto's, which an empty one is not.
+    fn read_if_mosquitto(sources: &Sources) -> Option<Self> {
+        Self::read(sources).filter(|_| sources.file_kind() == FileKind::Mosquitto)
+    }
+
     /// Whether the usual directory is that of this file, from a time when it had persistence.
     fn has_had_persistence(&self) -> bool {
         Owner::of(&self.usual_directory).is_ok_and(|owner| owner.file == self.file)
@@ -67,7 +72,7 @@ impl Configuration {
 
 /// Claims the data directory of a `mosquitto.conf`. Returns another if the usual one is another broker's.
 pub(crate) fn claim(sources: &Sources) -> Option<PathBuf> {
-    let configuration = Configuration::read(sources)?;
+    let configuration = Configuration::read_if_mosquitto(sources)?;
     if configuration.persistence_file.is_some() {
         return claim_with_persistence(&configuration.destination()?);
     }
@@ -110,7 +115,7 @@ fn claim_with_persistence(destination: &Destination) -> Option<PathBuf> {
 
 /// Returns the data directory of a `mosquitto.conf`, and changes nothing.
 pub(crate) fn find(sources: &Sources) -> Option<PathBuf> {
-    let configuration = Configuration::read(sources)?;
+    let configuration = Configuration::read_if_mosquitto(sources)?;
     let usual = &configuration.usual_directory;
     if configuration.persistence_file.is_none() {
         let is_usual = configuration.has_had_persistence()
