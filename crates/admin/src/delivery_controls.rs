@@ -24,14 +24,22 @@ pub(crate) fn pause_warnings(queue: &QueueView) -> Vec<String> {
             "Messages whose TTL ends during the pause are {outcome}."
         ));
     }
+    let is_shared_subscription = queue.definition.name.as_bytes().starts_with(b"mqtt.share/");
     if queue.drops_head() {
         warnings.push(format!(
             "At the queue's length limit, its oldest messages are {outcome} (drop-head)."
         ));
     } else if queue.length_limits() != (None, None) {
-        warnings.push("At the queue's length limit, new messages are refused.".to_owned());
+        let outcome = if is_shared_subscription {
+            "discarded"
+        } else {
+            "refused"
+        };
+        warnings.push(format!(
+            "At the queue's length limit, new messages are {outcome}."
+        ));
     }
-    if queue.definition.name.as_bytes().starts_with(b"mqtt.share/") {
+    if is_shared_subscription {
         warnings.push(
             "While the shared subscription has no member, it gets no new messages.".to_owned(),
         );

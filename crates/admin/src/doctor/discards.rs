@@ -136,7 +136,8 @@ fn advice(reason: Reason, setting: &str) -> String {
     let fix = match reason {
         Reason::SessionMessages | Reason::SessionBytes => {
             return format!(
-                "Reconnect the client without a clean start, or make it read faster. If it will \
+                "Reconnect the client without a clean start, or make it read faster. Resume a \
+                 bridge or a shared subscription that is paused. If the client will \
                  not return, delete the session, with the messages that it holds. Otherwise raise \
                  `{setting}`, and run `menzil ctl reload`."
             );

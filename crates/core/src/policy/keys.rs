@@ -515,7 +515,7 @@ pub(super) static KEYS: &[PolicyKey] = {
             name: DELIVERY_RATE,
             feature_level: RELEASE_0_4,
             accepts: |value| DeliveryRate::parse(value).is_some(),
-            rabbitmq_error: "is not a valid delivery rate: must be a count per s, m or h, such as 50/s or 100/m",
+            rabbitmq_error: "is not a valid delivery rate",
             expected: DeliveryRate::EXPECTED,
             operator_merge_rule: Some(Lower),
             argument_merge_rule: Lower,

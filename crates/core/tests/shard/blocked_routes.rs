@@ -449,11 +449,43 @@ fn a_session_that_drops_the_newest_gets_no_grace_period() {
     world.publish("amq.topic", "up", "x");
     assert_eq!(counts(world), (110, 1));
 
-    // Under a quota, not even a waiting bridge takes more.
+    // Under a quota, a waiting bridge has only a margin.
     world.shard.begin_bridge_backpressure(b"c2", "cloud");
     world.shard.set_quota(Some(1 << 30));
-    world.publish("amq.topic", "up", "x");
-    assert_eq!(counts(world), (110, 2));
+    for _ in 0..20 {
+        world.publish("amq.topic", "up", "x");
+    }
+    assert_eq!(counts(world), (125, 6));
+}
+
+#[test]
+fn a_bridge_that_has_lost_its_broker_has_only_a_margin_under_a_quota() {
+    for (quota, count) in [(None, 200), (Some(1 << 30), 125)] {
+        let mut settings = ShardSettings::default();
+        settings.sessions.messages_max = 100;
+        let mut clients = Clients::with(settings);
+        clients.connect(2, lasting());
+        clients.subscribe(2, "up", 1);
+        clients.leave(2, false);
+        let world = &mut clients.world;
+        world.shard.set_quota(quota);
+        world.shard.begin_bridge_backpressure(b"c2", "cloud");
+        for number in 0..200 {
+            if number == 75 {
+                world.shard.end_bridge_backpressure(b"c2");
+            }
+            world.publish("amq.topic", "up", "x");
+        }
+        assert_eq!(counts(world).0, count);
+
+        // A brief connection does not extend the grace period.
+        review(world, 400);
+        world.shard.begin_bridge_backpressure(b"c2", "cloud");
+        world.shard.end_bridge_backpressure(b"c2");
+        review(world, 200);
+        world.publish("amq.topic", "up", "x");
+        assert_eq!(counts(world).0, 100);
+    }
 }
 
 #[test]

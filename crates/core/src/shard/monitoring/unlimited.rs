@@ -4,7 +4,10 @@
 //! connection only briefly. Such a session drops nothing for a *grace period*, and neither does that of a
 //! slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
 //! so the end of a grace period does. Only the oldest messages can be trimmed, so a session that drops
-//! the newest gets no grace period. Its excess could fill a quota for good, so it has none under a quota.
+//! the newest gets no grace period.
+//!
+//! A quota blocks the whole virtual host, so under one a bridge gets only a *margin* unless its excess is
+//! both draining and certain to be trimmed.
 
 use menzil_model::QueueId;
 
@@ -74,17 +77,49 @@ impl Shard {
     }
 
     pub(super) fn begin_grace_period_without_growth(&mut self, id: QueueId) {
+        self.begin_limited_grace_period(id, SessionSize::default());
+    }
+
+    /// Begins the grace period of a bridge that has lost its connection, or was paused. An earlier one
+    /// keeps its end, so that brief connections cannot postpone it for ever.
+    pub(super) fn begin_grace_period_of_bridge(&mut self, id: QueueId) {
+        let earlier = self.monitoring.blocks.grace_periods.remove(&id);
+        match self.margin_under_quota() {
+            Some(margin) => self.begin_limited_grace_period(id, margin),
+            None => self.begin_grace_period(id),
+        }
+        if let Some(earlier) = earlier.filter(|earlier| earlier.reviews_left > 0)
+            && let Some(period) = self.monitoring.blocks.grace_periods.get_mut(&id)
+        {
+            period.reviews_left = earlier.reviews_left;
+        }
+    }
+
+    /// The session keeps its size, and may grow to `size_max`.
+    fn begin_limited_grace_period(&mut self, id: QueueId, size_max: SessionSize) {
         if let Some(session) = self.queues.by_id.get_or_copy(&id)
             && drops_oldest(&session)
         {
             let period = GracePeriod {
                 reviews_left: GRACE_REVIEWS,
                 acknowledged_count: 0,
-                size_max: Some(size_of_session(&session)),
+                size_max: Some(SessionSize {
+                    count: session.index.ready_count().max(size_max.count),
+                    bytes: session.ready_size_for_limit().max(size_max.bytes),
+                }),
             };
             self.monitoring.blocks.grace_periods.insert(id, period);
         }
         self.update_limits_of_session(id);
+    }
+
+    /// Returns a quarter more than the limits, or `None` without a quota.
+    fn margin_under_quota(&self) -> Option<SessionSize> {
+        let limits = &self.settings.sessions;
+        self.monitoring.blocks.quota.is_some().then(|| SessionSize {
+            count: limits.messages_max.saturating_add(limits.messages_max / 4),
+            bytes: limits.bytes_max.saturating_add(limits.bytes_max / 4),
+        })
     }
 
     /// Counts one review, and trims the sessions whose grace period ends.
@@ -132,10 +167,11 @@ impl Shard {
     /// Suspends or restores the limits of a session. Their return drops nothing by itself.
     pub(super) fn update_limits_of_session(&mut self, id: QueueId) {
         let blocks = &self.monitoring.blocks;
-        let may_exceed =
-            blocks.quota.is_none() || self.queues.by_id.inspect(id, drops_oldest) == Some(true);
+        let drops_newest = || self.queues.by_id.inspect(id, drops_oldest) == Some(false);
         let floor = match blocks.grace_periods.get(&id) {
-            _ if may_exceed && blocks.slow_bridges.contains_key(&id) => None,
+            _ if blocks.slow_bridges.contains_key(&id) => {
+                self.margin_under_quota().filter(|_| drops_newest())
+            }
             Some(period) if period.reviews_left > 0 => period.size_max,
             Some(_) | None => Some(SessionSize::default()),
         };
@@ -153,13 +189,6 @@ impl Shard {
         for id in ids {
             self.update_limits_of_session(id);
         }
-    }
-}
-
-fn size_of_session(session: &Queue) -> SessionSize {
-    SessionSize {
-        count: session.index.ready_count(),
-        bytes: session.ready_size_for_limit(),
     }
 }
 

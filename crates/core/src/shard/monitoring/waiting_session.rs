@@ -91,14 +91,13 @@ impl Shard {
     pub fn end_bridge_backpressure(&mut self, client_id: &[u8]) {
         if let Some(id) = self.session_id(client_id) {
             self.remove_slow_bridge(id);
-            self.begin_grace_period(id);
+            self.begin_grace_period_of_bridge(id);
         }
     }
 
     fn remove_slow_bridge(&mut self, id: QueueId) {
         self.monitoring.blocks.end_bridge_backpressure(id);
         self.monitoring.update_flags();
-        self.monitoring.blocks.grace_periods.remove(&id);
     }
 
     /// Counts one review, and stops waiting for the tasks that have not started in time.
