@@ -12,6 +12,14 @@ pub(crate) fn is_supported_cipher(name: &str) -> bool {
         .any(|suite| suite_has_name(suite, name))
 }
 
+pub(crate) fn tls_1_2_cipher_names() -> Vec<String> {
+    let suites = provider().cipher_suites.into_iter();
+    suites
+        .filter(|suite| suite.tls13().is_none())
+        .map(iana_name)
+        .collect()
+}
+
 /// Returns a provider with the `wanted` suites, or with all suites if that list is empty. `setting`
 /// names the source of the list in an error.
 pub(crate) fn provider_with_suites(

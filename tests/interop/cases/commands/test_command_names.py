@@ -396,7 +396,11 @@ def test_the_data_moves_to_the_place_that_the_last_reload_names(sh, change, is_k
         with server("own.conf") as second:
             assert ctl(second, "-s list_vhosts").split() == ["/", "own"]
             assert Path(second.listeners["data"]).resolve().parent == new
-        if change == "earlier":
+        if change in ("location", "filesystem"):
+            write("own.conf", old, "old.db")
+            with server("own.conf") as returned:
+                assert ctl(returned, "-s list_vhosts").split() == ["/", "own"]
+        elif change == "earlier":
             assert (new / "menzil.replaced-1/format").exists()
         elif neighbour:
             with server("other.conf") as other:

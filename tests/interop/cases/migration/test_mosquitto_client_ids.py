@@ -74,6 +74,17 @@ def test_the_last_password_of_a_user_applies(here):
     assert "has an earlier line too" in here.log()
 
 
+def test_a_device_keeps_its_session_when_passwords_are_introduced(here):
+    here.write("mosquitto.conf", ANONYMOUS)
+    with here.server("--config", "mosquitto.conf") as ports:
+        assert connect(ports["mqtt"], "a", clean=False) == (False, 0)
+    here.write("mosquitto.conf", "listener 0 127.0.0.1\npassword_file passwords\n")
+    here.write("passwords", "".join(f"{user}:{hashed(b'pw')}\n" for user in ("ada", "bob")))
+    with here.server("--config", "mosquitto.conf") as ports:
+        resumed = [connect(ports["mqtt"], "a", clean=False, user=user, password="pw") for user in ("ada", "ada", "bob")]
+    assert resumed == [(True, 0), (True, 0), (False, 0)]
+
+
 def test_a_listener_binds_an_interface_and_the_log_goes_to_a_file(here):
     listener = "listener 0 0.0.0.0\nbind_interface lo\n"
     here.write("mosquitto.conf", "allow_anonymous true\nlog_dest file broker.log\n" + listener)

@@ -295,6 +295,25 @@ def test_a_subject_is_tried_in_the_form_of_rabbitmq_first(node, folder):
         client.disconnect()
 
 
+def test_global_parameters_map_certificates_and_ports_to_virtual_hosts(node, folder):
+    broker = node(**files(folder), mqtt_certificate_login="true", tls_login_from="common_name", virtual_hosts="/,a,b")
+    api = api_over(broker, "http")
+    for user, vhost in ("device", "a"), ("tenant", "b"), ("office", "%2F"):
+        api.put(f"users/{user}", {"password": "pw", "tags": ""})
+        api.put(f"permissions/{vhost}/{user}", {"configure": ".*", "write": ".*", "read": ".*"})
+    ports = {str(broker.place(listener)[1]): "b" for listener in ("mqtt", "mqtt-tls")}
+    api.put("global-parameters/mqtt_port_to_vhost_mapping", {"value": ports})
+    api.put("global-parameters/mqtt_default_vhosts", {"value": {"device": "a"}})
+
+    clients = [connect(broker, folder), broker.mqtt("t", user="tenant", password="pw"),
+               broker.mqtt("o", user="/:office", password="pw"), broker.mqtt("anonymous")]
+    expected = {"device": "a", "tenant": "b", "office": "/", "anonymous": "/"}
+    until(lambda: {one["user"]: one["vhost"] for one in api.get("connections")} == expected)
+    assert broker.knock(user="office", password="pw").reason == 0x87
+    for client in clients:
+        client.disconnect()
+
+
 def test_a_refused_certificate_login_is_logged_with_its_name(node, folder):
     broker = node(**files(folder), mqtt_certificate_login="true", tls_login_from="common_name")
     assert broker.knock(sock=secured(broker.place("mqtt-tls"), folder), user="ignored").reason == 0x86

@@ -65,10 +65,19 @@ impl Entry {
     }
 
     pub(super) fn parse_size(&self) -> Result<u64, ConfigError> {
-        self.value
-            .parse()
-            .map(|Size(bytes)| bytes)
-            .map_err(|_| self.invalid_value_error(size::SYNTAX_HINT))
+        let whole = self.value.parse().ok().map(|Size(bytes)| bytes);
+        whole
+            .or_else(|| self.fractional_size())
+            .ok_or_else(|| self.invalid_value_error(size::SYNTAX_HINT))
+    }
+
+    /// Returns the bytes of a size such as `1.5GB`.
+    pub(super) fn fractional_size(&self) -> Option<u64> {
+        let (whole, rest) = self.value.split_once('.')?;
+        let digits = rest.find(char::is_alphabetic)?;
+        let decimals = rest.get(..digits)?.trim_end().len();
+        let Size(scaled) = format!("{whole}{rest}").parse().ok()?;
+        scaled.checked_div(10_u64.checked_pow(decimals.try_into().ok()?)?)
     }
 
     pub(super) fn parse_number(&self) -> Result<u64, ConfigError> {

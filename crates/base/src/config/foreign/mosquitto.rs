@@ -78,11 +78,14 @@ pub(in crate::config) fn translate(
 }
 
 fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let queued_bytes = entries.get("max_queued_bytes").cloned();
     for (key, setting) in LIMITS {
         if let Some(entry) = entries.take(key) {
             out.set_number(setting, entry.parse_limit()?, &entry)?;
         }
     }
+
+    add_allowance_for_queued_topics(queued_bytes.as_ref(), out)?;
 
     let mut packet_bytes = u64::MAX;
     for (key, header_bytes) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
@@ -116,6 +119,33 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         out.set_number("mqtt_session_expiry_max", parse_seconds(&entry)?, &entry)?;
     }
     Ok(())
+}
+
+/// Mosquitto counts only payloads towards `max_queued_bytes`, and Menzil counts whole messages. With
+/// room for the topic of every message that mosquitto could queue, Menzil drops none that it keeps.
+fn add_allowance_for_queued_topics(
+    entry: Option<&Entry>,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    const DEFAULT_MESSAGES_MAX: u64 = 1000;
+    const TOPIC_BYTES: u64 = 256;
+    let Some(entry) = entry else {
+        return Ok(());
+    };
+    let bytes = entry.parse_limit()?;
+    let messages = out
+        .table
+        .get("mqtt_session_messages_max")
+        .and_then(toml::Value::as_integer);
+    let messages = messages
+        .map_or(DEFAULT_MESSAGES_MAX, i64::unsigned_abs)
+        .min(bytes);
+    let allowance = messages.saturating_mul(TOPIC_BYTES);
+    out.set_number(
+        "mqtt_session_bytes_max",
+        bytes.saturating_add(allowance),
+        entry,
+    )
 }
 
 /// Reads a duration such as `14d`. The unit `m` is a month.

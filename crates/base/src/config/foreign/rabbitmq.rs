@@ -407,7 +407,10 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
     ] {
         let relative = entries.take(&format!("{prefix}.relative"));
         if let Some(entry) = entries.take(&format!("{prefix}.absolute")) {
-            let Ok(size @ Watermark::Absolute(_)) = entry.value.parse() else {
+            let text = entry
+                .fractional_size()
+                .map_or_else(|| entry.value.clone(), |bytes| bytes.to_string());
+            let Ok(size @ Watermark::Absolute(_)) = text.parse() else {
                 return Err(
                     entry.invalid_value_error("a whole number of bytes, or one with a unit: 2GB")
                 );

@@ -658,3 +658,29 @@ fn a_misspelt_unverified_backend_is_refused() {
     let error = load(&[], "MENZIL_AUTH_UNVERIFIED=lpad").unwrap_err();
     assert!(error.contains("use ldap, auth_http"), "{error}");
 }
+
+#[test]
+fn numbers_and_sizes_are_read_as_in_the_originals() {
+    let text = "max_inflight_messages 20# c\nmax_keepalive 120s\nsys_interval 10.0\nmax_queued_bytes 10000";
+    let (settings, _) = load(&[("mosquitto.conf", text)], "").unwrap();
+    assert_eq!(settings.mqtt_in_flight_max, 20);
+    assert_eq!(settings.mqtt_keep_alive_max, 120);
+    assert_eq!(settings.mqtt_sys_interval_seconds, 10);
+    assert_eq!(settings.mqtt_session_bytes_max.0, 266_000);
+
+    let load_size = |size: &str| {
+        let text = format!(
+            "disk_free_limit.absolute = {size}\nvm_memory_high_watermark.absolute = {size}"
+        );
+        load(&[("rabbitmq.conf", &text)], "").unwrap().0
+    };
+    assert_eq!(load_size("1.5GB"), load_size("1500MB"));
+}
+
+#[test]
+fn the_suites_of_tls_1_3_apply_alone() {
+    let text = "listener 8883\ncertfile /c\nkeyfile /k\nciphers_tls1.3 TLS_AES_256_GCM_SHA384";
+    let printed = load(&[("mosquitto.conf", text)], "").unwrap().0.to_toml();
+    assert!(printed.contains("TLS_AES_256_GCM_SHA384") && printed.contains("TLS_ECDHE_RSA"));
+    assert!(!printed.contains("TLS_AES_128_GCM_SHA256"));
+}

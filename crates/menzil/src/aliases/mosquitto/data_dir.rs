@@ -13,11 +13,14 @@ use menzil_base::config::{self, FileKind, Sources};
 use tempfile::TempDir;
 
 use super::relocation::{self, Destination};
+use super::warn;
 use crate::Failure;
 use crate::aliases::claim::{DATA_DIR_VARIABLE, Owner, PRIVATE_MODE, has_server};
 
 /// The kind of owner for a broker without persistence.
 const CONFIGURATION: &str = "configuration";
+/// The kind of owner for a broker with persistence.
+pub(super) const PERSISTENCE_FILE: &str = "persistence_file";
 
 /// A `mosquitto.conf` that selects its data directory itself.
 struct Configuration {
@@ -64,7 +67,7 @@ impl Configuration {
     /// Returns the place of the data, or `None` without persistence.
     fn destination(self) -> Option<Destination> {
         Some(Destination {
-            owner: Owner::new("persistence_file", &self.persistence_file?, &self.file),
+            owner: Owner::new(PERSISTENCE_FILE, &self.persistence_file?, &self.file),
             usual: self.usual_directory,
         })
     }
@@ -91,6 +94,17 @@ fn is_gone(owner: &Owner) -> bool {
 
 fn claim_with_persistence(destination: &Destination) -> Option<PathBuf> {
     let Destination { owner, usual } = destination;
+    if let Some(departed) = destination.departed_directory()
+        && (has_server(&departed) || relocation::write_plan(&departed, destination).is_err())
+    {
+        return Some(departed);
+    }
+    if let Some(missing) = destination.missing_directory() {
+        warn(&format!(
+            "the data in {} was to be moved here, but no longer exists, so the server starts empty",
+            missing.display()
+        ));
+    }
     if let Some(source) = destination.awaited_directory()
         && !relocation::finish(&source)
     {

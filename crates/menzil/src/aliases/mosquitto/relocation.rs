@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use menzil_base::log;
 use menzil_ctl::CLAIM_FILE;
 
+use super::data_dir::PERSISTENCE_FILE;
 use super::warn;
 use crate::aliases::claim::{Owner, PRIVATE_MODE, synced_file, with_suffix};
 
@@ -44,6 +45,22 @@ impl Destination {
         is_this.then_some(source)
     }
 
+    /// Returns the data that has left this place, if it still belongs to the same configuration file.
+    pub(super) fn departed_directory(&self) -> Option<PathBuf> {
+        let place = self.owner.directory(&self.usual);
+        let target = forwarding_link(&place)
+            .read_link()
+            .ok()
+            .filter(|_| !place.exists())?;
+        (Owner::of(&target).ok()?.file == self.owner.file).then_some(target)
+    }
+
+    /// Returns the directory that was to be moved here, if it no longer exists.
+    pub(super) fn missing_directory(&self) -> Option<PathBuf> {
+        let source = self.link().read_link().ok()?;
+        (!source.exists() && !self.owner.directory(&self.usual).exists()).then_some(source)
+    }
+
     fn link(&self) -> PathBuf {
         with_suffix(&self.owner.directory_beside(&self.usual), ".moving")
     }
@@ -52,6 +69,11 @@ impl Destination {
         let usual = std::path::absolute(&self.usual)?;
         usual.parent().unwrap_or(&usual).canonicalize()
     }
+}
+
+/// Returns the link that leads from a directory's former place to its new one.
+fn forwarding_link(place: &Path) -> PathBuf {
+    with_suffix(place, ".moved")
 }
 
 /// Whether the data in this directory is still to be moved.
@@ -78,7 +100,7 @@ pub(super) fn plan(current: &Path, destination: &Destination) {
     }
 }
 
-fn write_plan(current: &Path, destination: &Destination) -> io::Result<()> {
+pub(super) fn write_plan(current: &Path, destination: &Destination) -> io::Result<()> {
     let usual = std::path::absolute(&destination.usual)?;
     fs::create_dir_all(usual.parent().unwrap_or(&usual))?;
     let link = destination.link();
@@ -120,6 +142,8 @@ fn move_data(source: &Path, destination: &Destination) -> io::Result<()> {
     let Destination { owner, usual } = destination;
     let source = &source.canonicalize()?;
     let _lock = menzil_server::lock_directory(source).map_err(io::Error::other)?;
+    let was_persistent =
+        Owner::of(source).is_ok_and(|earlier| earlier.is_of_kind(PERSISTENCE_FILE));
     let beside = &owner.directory_beside(usual);
     let is_usual_free = !usual.exists()
         || is_same(source, usual)
@@ -139,7 +163,7 @@ fn move_data(source: &Path, destination: &Destination) -> io::Result<()> {
         if partial.exists() {
             fs::remove_dir_all(&partial)?;
         }
-        copy_directory(source, &partial)?;
+        copy_directory(source, &partial).inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
         fs::rename(&partial, target)?;
     }
     let parent = destination.parent()?;
@@ -150,6 +174,12 @@ fn move_data(source: &Path, destination: &Destination) -> io::Result<()> {
         // The copy is in use from now on, even if the original cannot be removed.
         cancel(source);
         let _ = fs::remove_dir_all(source);
+    }
+    // These links only let the file return to its earlier location.
+    let _ = fs::remove_file(forwarding_link(target));
+    let _ = fs::remove_file(forwarding_link(source));
+    if !source.exists() && was_persistent {
+        let _ = symlink(target, forwarding_link(source));
     }
     Ok(())
 }

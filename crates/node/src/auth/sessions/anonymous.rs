@@ -65,10 +65,22 @@ pub fn owns_session(node: &Node, identity: &Identity, client: &SessionClient) ->
         identity.listener_scope.as_bytes(),
     ];
     if !owner.admits(&session_owner(node, identity)) {
-        return has_lost_password_file(node, identity, client);
+        return has_lost_password_file(node, identity, client)
+            || has_got_password(node, identity, client);
     }
     let user = owner.name().as_bytes();
     owner.is_anonymous() || !node.users.table().has_name_conflict(user, scopes)
+}
+
+/// Whether a user of a password file resumes an anonymous client's offline session. As in mosquitto,
+/// devices keep their messages when passwords are introduced.
+fn has_got_password(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
+    matches!(client.owner, SessionOwner::Anonymous(_))
+        && client.connection.is_none()
+        && client.listener == identity.listener_scope
+        && node.settings.mqtt_anonymous_user.is_empty()
+        && !identity.is_anonymous
+        && node.users.table().is_file_user(identity.name.as_bytes())
 }
 
 /// Whether the client gives the name of the session's user, on a server that no longer has a password

@@ -29,6 +29,9 @@ use super::super::login::LoginRefusal;
 use super::Connection;
 use crate::connection::{begin_review, end_review};
 
+const CERTIFICATE_MAPPING: &[u8] = b"mqtt_default_vhosts";
+const PORT_MAPPING: &[u8] = b"mqtt_port_to_vhost_mapping";
+
 /// When a session's permissions are reviewed.
 #[derive(Clone, Copy)]
 enum ReviewTime {
@@ -38,9 +41,8 @@ enum ReviewTime {
 }
 
 impl Connection {
-    /// Returns the listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`.
-    /// The prefix is then removed from the user name.
-    pub(super) fn resolve_virtual_host(&self, login: &mut Login) -> Name {
+    /// Returns the virtual host in a user name `VHOST:USER`, as in RabbitMQ, and removes that prefix.
+    pub(super) fn take_virtual_host_prefix(&self, login: &mut Login) -> Option<Name> {
         // A login with a `step` uses enhanced authentication, which has no such prefix.
         if !self.service.is_vhost_fixed
             && login.step.is_none()
@@ -48,9 +50,47 @@ impl Connection {
             && let Some((vhost, user)) = self.split_user_name(full_name)
         {
             login.user = Some(user);
-            return vhost;
+            return Some(vhost);
         }
-        self.service.vhost.clone()
+        None
+    }
+
+    /// Returns the virtual host that RabbitMQ's global parameters give the client's certificate or port.
+    pub(super) fn mapped_virtual_host(&self) -> Option<Name> {
+        let catalog = self.state.node.catalog.read();
+        let look_up = |parameter: &[u8], key: &str| {
+            let mapping = catalog.global_parameters.get([parameter])?;
+            Name::new(mapping.get(key)?.as_str()?.as_bytes())
+        };
+        let connection = &self.state.connection;
+        let by_certificate = || {
+            let certificate = connection
+                .certificate()
+                .filter(|_| self.service.certificate_login)?;
+            let mut names = certificate.user_names.iter();
+            names.find_map(|name| {
+                look_up(CERTIFICATE_MAPPING, str::from_utf8(name.as_bytes()).ok()?)
+            })
+        };
+        let by_port = || {
+            // Without the parameter, the system call for the port is not needed.
+            catalog.global_parameters.get([PORT_MAPPING])?;
+            look_up(
+                PORT_MAPPING,
+                &connection.local_address().ok()?.port().to_string(),
+            )
+        };
+        by_certificate().or_else(by_port)
+    }
+
+    /// Whether permissions decide which virtual hosts the client may use. Otherwise only its listener does.
+    pub(super) fn has_own_permissions(&self, identity: &Identity) -> bool {
+        let is_mqtt_only = self.state.node.users.with_directory(|users| {
+            users
+                .account(identity.name.as_bytes())
+                .map(Account::is_mqtt_only)
+        });
+        !identity.is_certificate_only && !is_mqtt_only.unwrap_or(identity.is_anonymous)
     }
 
     /// Splits `VHOST:USER`. Returns `None` if the virtual host does not exist, if the full name is

@@ -155,10 +155,18 @@ impl Connection {
             self.close_for_reconnect(&reason);
             return None;
         }
-        let mut vhost = self.resolve_virtual_host(login);
+        let mapped = self.mapped_virtual_host();
+        let named = self.take_virtual_host_prefix(login);
+        // A login by certificate ignores the user name.
+        let has_certificate_login =
+            self.service.certificate_login && self.state.connection.certificate().is_some();
+        let named = named.filter(|_| !has_certificate_login || mapped.is_none());
+        let mut vhost = named
+            .or_else(|| mapped.clone())
+            .unwrap_or_else(|| self.service.vhost.clone());
         // A client that names a virtual host in its user name is routed only after authentication,
         // because anonymous and certificate-only clients cannot choose their virtual host.
-        if vhost == self.service.vhost && !self.route_here(&vhost).await {
+        if mapped.is_none() && vhost == self.service.vhost && !self.route_here(&vhost).await {
             return None;
         }
 
@@ -175,8 +183,10 @@ impl Connection {
         if let Ok(LoginStep::Authenticated(identity, _)) = &step
             && !login.is_renewal
         {
-            if identity.is_anonymous || identity.is_certificate_only {
+            if !self.has_own_permissions(identity) {
                 vhost = self.service.vhost.clone();
+            } else if identity.is_anonymous {
+                vhost = mapped.unwrap_or_else(|| self.service.vhost.clone());
             }
             if !self.route_here(&vhost).await {
                 return None;

@@ -89,7 +89,8 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["cafile", "capath", "use_identity_as_username", "use_subject_as_username"],
      "the listener has no certfile, or requires no client certificate"),
     (&["crlfile"], "require_certificate is not true"),
-    (&["ciphers_tls1.3"], "it applies only together with a list of names in ciphers"),
+    (&["ciphers_tls1.3"], "the listener has no certfile, or Menzil has none of these suites"),
+    (&["check_retain_source"], "a retained message stays when its publisher loses its rights; delete it yourself"),
     (&["http_dir"], "Menzil does not serve files"),
 ];
 
@@ -103,6 +104,18 @@ pub(super) fn scope(key: &str) -> Option<Scope> {
     }
     let (scope, _) = KEYS.iter().find(|(_, keys)| keys.contains(&key))?;
     Some(*scope)
+}
+
+pub(super) fn is_numeric(key: &str) -> bool {
+    key.starts_with("max_")
+        || key.starts_with("global_max_")
+        || [
+            "maximum_qos",
+            "message_size_limit",
+            "sys_interval",
+            "log_facility",
+        ]
+        .contains(&key)
 }
 
 pub(in super::super) fn is_known_key(key: &str) -> bool {

@@ -22,6 +22,7 @@ use toml::{Table, Value};
 use super::super::entry::{Entries, Entry};
 use super::syntax::{DYNAMIC_SECURITY_FILE, File};
 use super::{Translation, keys};
+use crate::ciphers::{is_supported_cipher, tls_1_2_cipher_names};
 use crate::config::listeners::check_mount_point;
 use crate::config::{Address, ConfigError, MQTT_VERSIONS};
 
@@ -705,29 +706,34 @@ fn take_tls(
     Ok(Some(tls))
 }
 
-/// Takes the lists of cipher suite names. Returns `None` if `ciphers` is unset or is an OpenSSL
-/// expression such as `HIGH:!aNULL`, which is reported as having no effect.
+/// Takes the lists of cipher suite names, or returns `None` if there is none. An OpenSSL expression such
+/// as `HIGH:!aNULL` is reported as having no effect.
 fn take_ciphers(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<Option<Value>, ConfigError> {
     let is_name = |name: &str| name.starts_with(char::is_alphabetic) && name.contains('-');
-    let Some(entry) = entries.take("ciphers") else {
-        return Ok(None);
-    };
-    let mut names: Vec<_> = entry.value.split([':', ',', ' ']).collect();
-    if !names.iter().all(|name| is_name(name)) {
+    let mut older = entries.take("ciphers");
+    if let Some(entry) = older.take_if(|entry| !entry.value.split([':', ',', ' ']).all(is_name)) {
         out.report_ignored(
             &entry,
             "only lists of names apply; all of Menzil's suites are AEAD with ECDHE",
         );
-        return Ok(None);
     }
-    let tls_1_3_entry = entries.take("ciphers_tls1.3");
-    names.extend(
-        tls_1_3_entry
-            .iter()
-            .flat_map(|entry| entry.value.split(':')),
-    );
-    out.supported_ciphers(&names, &entry).map(Some)
+    let has_known_suite = |entry: &Entry| entry.value.split(':').any(is_supported_cipher);
+    let newer = if older.is_some() || entries.get("ciphers_tls1.3").is_some_and(has_known_suite) {
+        entries.take("ciphers_tls1.3")
+    } else {
+        None
+    };
+    let Some(entry) = older.as_ref().or(newer.as_ref()) else {
+        return Ok(None);
+    };
+    let all_older = tls_1_2_cipher_names();
+    let mut names: Vec<_> = match &older {
+        Some(older) => older.value.split([':', ',', ' ']).collect(),
+        None => all_older.iter().map(String::as_str).collect(),
+    };
+    names.extend(newer.iter().flat_map(|newer| newer.value.split(':')));
+    out.supported_ciphers(&names, entry).map(Some)
 }

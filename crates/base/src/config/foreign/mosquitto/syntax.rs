@@ -99,6 +99,22 @@ fn set_log_file(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError>
     out.set("log_file", path, entry)
 }
 
+/// Mosquitto reads the digits at the start of a value, and ignores the rest.
+fn cut_after_number(entry: &mut Entry, out: &mut Translation) {
+    let word = entry.first_word();
+    let length = word.find(|character: char| !character.is_ascii_digit() && character != '-');
+    if let Some(length @ 1..) = length {
+        entry.value.truncate(length);
+        out.add_notice(
+            entry,
+            format!(
+                "is read as {}, as in mosquitto: remove the text after the number",
+                entry.value
+            ),
+        );
+    }
+}
+
 impl File {
     /// Adds an entry to the section that it belongs to.
     fn add(&mut self, mut entry: Entry, out: &mut Translation) -> Result<(), ConfigError> {
@@ -109,6 +125,10 @@ impl File {
         let scope = keys::scope(&entry.key).ok_or_else(|| keys::unknown_key_error(&entry))?;
         if entry.value.is_empty() || entry.value.starts_with('=') {
             return Err(entry.error("write the key, a space and the value"));
+        }
+
+        if keys::is_numeric(&entry.key) {
+            cut_after_number(&mut entry, out);
         }
 
         // This key can be repeated, so its values are joined.
