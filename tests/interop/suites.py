@@ -261,7 +261,7 @@ def all_suites(with_rust=False, whole=False):
         ScriptSuite(scripts / "amqp_tools_smoke.sh", ["bash"], 120, [(("amqp-publish", "amqp-tools"),)]),
         PytestSuite("py-amqp", 180, ["t/integration"], "amqp", tls=client_tls.py_amqp),
         PytestSuite("kombu", 300, ["t/integration/test_py_amqp.py"], "kombu"),
-        PytestSuite("aiormq", 900, ["tests"], "aiormq", tls=client_tls.aiormq),
+        PytestSuite("aiormq", 900, ["tests"], "aiormq", plugins=["interop_aiormq"], tls=client_tls.aiormq),
         PytestSuite("aio-pika", 900, ["tests"], "aio-pika", plugins=["interop_aio_pika"], tls=client_tls.aio_pika),
     ]
     for suite in found:
