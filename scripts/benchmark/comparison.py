@@ -3,7 +3,7 @@
 import contextlib
 import resource
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ def measure(name: str, part: Part, nodes: dict[str, Any], round_count: int) -> N
         print(f"{name}, {label}: " + "; ".join(f"{value:,.2f} {key}" for key, value in medians.items()), flush=True)
 
 
-def main(description: str, parts: dict[str, Part], peer: str, new_peer: Callable[[], Any]) -> int:
+def main(description: str, parts: Mapping[str, Part], peer: str, new_peer: Callable[[], Any]) -> int:
     parser = argument_parser(description, write=False)
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts), help="what to measure (default: all)")
     parser.add_argument("--before", type=Path, help="an earlier Menzil to compare with")

@@ -131,6 +131,8 @@ pub(crate) struct Context {
     pub(crate) renewals: Vec<FlowRenewal>,
     /// Whether a resource alarm is blocking publishers.
     pub(crate) is_alarm_active: bool,
+    /// See [`crate::Endpoint::set_memory_short`].
+    pub(crate) is_memory_short: bool,
     /// See [`crate::Endpoint::set_credit_bytes_max`].
     pub(crate) credit_bytes_max: Option<u64>,
     /// Whether the renewals of link credit wait.

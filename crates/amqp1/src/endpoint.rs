@@ -50,6 +50,7 @@ impl Endpoint {
             management_request: None,
             renewals: Vec::new(),
             is_alarm_active: false,
+            is_memory_short: false,
             credit_bytes_max: None,
             is_credit_withheld: false,
             sender_count: 0,
@@ -320,6 +321,13 @@ impl Endpoint {
         for session in self.sessions.iter_mut().flatten() {
             session.window.send_session_flow(&mut self.cx);
         }
+    }
+
+    /// Sets whether memory is near its limit. Deliveries that wait for a session's window then keep their
+    /// credit, so the connection gets no more than any other that does not read.
+    #[inline]
+    pub fn set_memory_short(&mut self, is_short: bool) {
+        self.cx.is_memory_short = is_short;
     }
 
     /// Limits the size of the messages that a link gets credit for, if the connection also receives.

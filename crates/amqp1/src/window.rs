@@ -216,7 +216,7 @@ impl Window {
     ) {
         cx.blocked_bytes += message.len() + size_of::<BlockedDelivery>();
         // The delivery has to wait, so its credit is returned early. See `BLOCKED_BYTES_MAX`.
-        if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
+        if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX && !cx.is_memory_short {
             cx.output.credit += std::mem::take(&mut head.credit);
         }
         self.blocked.push_back(BlockedDelivery {

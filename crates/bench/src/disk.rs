@@ -183,7 +183,7 @@ mod tests {
             ("--folder x", "--help"),
             ("--seconds soon", "0.5"),
             ("--dir", "--dir <DIR>"),
-            ("--seconds=0.1 --dir /nonexistent/x", "--dir must be"),
+            ("--seconds=0.1 --dir /dev/null/x", "--dir must be"),
         ] {
             let text = report(&cli::split_arguments(line)).unwrap_err().to_string();
             assert!(text.contains(hint), "{line}: {text}");

@@ -386,12 +386,15 @@ async fn serve_clients(
     };
     let mut serving = listeners.serve(admin, api);
     tasks.push(tokio::spawn(Arc::clone(&admin.links).run()));
+    let mut is_reload_due = crate::signals::has_early_hangup();
     ready(&listening);
     systemd::notify("READY=1");
 
     let mut applied = Applied::at_start(&node.settings, reloading.sources);
     let signal = loop {
         let waiting = tokio::select! {
+            biased;
+            () = std::future::ready(()), if std::mem::take(&mut is_reload_due) => Vec::new(),
             request = signals.next() => match request {
                 Request::Stop(signal) => break signal,
                 Request::Reload => Vec::new(),

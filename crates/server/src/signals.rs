@@ -12,6 +12,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// Whether the server has yet to create its first [`Signals`].
 static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
+/// Is set by every SIGHUP, including one that arrives before the server can reload.
+static HAS_HANGUP: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+
 /// Makes SIGTERM and SIGINT exit the process until the server creates its [`Signals`].
 ///
 /// This is needed only for process 1 of a container, for which the kernel discards signals that
@@ -28,19 +31,25 @@ pub fn exit_on_early_signal() -> io::Result<()> {
 }
 
 /// Keeps SIGUSR1 and SIGUSR2 from ending the process. They ask mosquitto to save its data and to print
-/// its subscriptions. Menzil's data is always saved. SIGHUP, too, has no effect until the server
-/// listens for it. SIGRTMIN asks mosquitto to reopen its log, which Menzil does by itself.
+/// its subscriptions. Menzil's data is always saved. SIGHUP is remembered until the server
+/// can reload. SIGRTMIN asks mosquitto to reopen its log, which Menzil does by itself.
 #[doc(hidden)]
 pub fn ignore_user_signals() -> io::Result<()> {
     use signal_hook::consts::{SIGHUP, SIGUSR1, SIGUSR2};
-    for signal in [SIGUSR1, SIGUSR2, SIGHUP] {
+    for signal in [SIGUSR1, SIGUSR2] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
+    signal_hook::flag::register(SIGHUP, Arc::clone(&HAS_HANGUP))?;
     // The sender's C library decides the number of SIGRTMIN, and this one may reserve the lower one.
     for signal in [34, 35] {
         drop(signal_hook::flag::register(signal, Arc::default()));
     }
     Ok(())
+}
+
+/// Whether a SIGHUP has arrived during the start, perhaps after the settings were read.
+pub(crate) fn has_early_hangup() -> bool {
+    HAS_HANGUP.load(Ordering::SeqCst)
 }
 
 pub(crate) struct Signals {

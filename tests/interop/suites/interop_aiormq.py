@@ -4,7 +4,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from yarl import URL
+from yarl import URL  # type: ignore[import-not-found]
 
 
 @pytest.fixture

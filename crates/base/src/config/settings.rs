@@ -476,6 +476,8 @@ declare_settings! {
     /// Whether an MQTT client with a certificate logs in as that certificate's user, whatever its
     /// CONNECT contains.
     mqtt_certificate_login: bool = false, Rule::Boolean;
+    /// Whether a client that sends a user name logs in with its password despite `mqtt_certificate_login`.
+    mqtt_password_first: bool = false, Rule::Boolean;
     /// Whether `mqtt_certificate_login` also accepts a certificate whose name is not a user.
     mqtt_certificate_any_user: bool = false, Rule::Boolean;
     /// SASL mechanisms of AMQP. `EXTERNAL` is for clients with a certificate.

@@ -24,14 +24,19 @@ impl PolicyError {
 
     /// Returns the error for an invalid value of `key`.
     pub(super) fn invalid_value(key: &PolicyKey, value: Value<'_>) -> Self {
+        let plain = format!(
+            "{} must be {}, got {}",
+            key.name,
+            key.expected,
+            describe_value(value)
+        );
+        // RabbitMQ has no wording for Menzil's own keys.
+        if key.rabbitmq_error.is_empty() {
+            return Self::new(plain.clone(), plain);
+        }
         Self::new(
             format!("{} {}", ErlangTerm(value), key.rabbitmq_error),
-            format!(
-                "{} must be {}, got {}",
-                key.name,
-                key.expected,
-                describe_value(value)
-            ),
+            plain,
         )
     }
 

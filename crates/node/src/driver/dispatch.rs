@@ -56,6 +56,7 @@ impl EffectDispatcher<'_> {
     /// message unchanged.
     #[cold]
     fn deliver_with_sent_time(&mut self, delivery: &DeliveryRef<'_>) {
+        let node = self.node;
         let Some(outbound) = self.outbound(delivery.to.connection) else {
             return self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         };
@@ -65,10 +66,11 @@ impl EffectDispatcher<'_> {
         };
         let stamped =
             ShardRules::with_sent_time(delivery.properties.unwrap_or(original), system_ms());
-        outbound.deliver(&DeliveryRef {
+        let delivery = DeliveryRef {
             properties: Some(&stamped),
             ..*delivery
-        });
+        };
+        outbound.deliver(&delivery, &node.alarms);
     }
 
     #[cold]
@@ -212,10 +214,11 @@ impl Effects for EffectDispatcher<'_> {
             return self.deliver_after_barrier(delivery);
         }
         self.outbounds.record_awaited_index(delivery.after);
+        let node = self.node;
         if self.adds_sent_time() {
             self.deliver_with_sent_time(delivery);
         } else if let Some(outbound) = self.outbound(delivery.to.connection) {
-            outbound.deliver(delivery);
+            outbound.deliver(delivery, &node.alarms);
         } else {
             self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         }

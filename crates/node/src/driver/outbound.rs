@@ -7,6 +7,8 @@ use menzil_core::{ChannelKey, DeliveryRef, Effect, SendBuffer, SessionRequest, T
 use menzil_model::ChannelId;
 use menzil_mqtt::CompactOutbound;
 
+use crate::resources::alarms::Alarms;
+
 /// The output encoder of a connection. Its variants are small, so that no connection pays for the
 /// size of another protocol's state.
 pub enum Outbound {
@@ -98,10 +100,11 @@ impl Outbound {
     )]
     /// Encodes a delivery from a queue. The remaining protocols do not get this effect.
     #[inline(always)]
-    pub(crate) fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
+    pub(crate) fn deliver(&mut self, delivery: &DeliveryRef<'_>, alarms: &Alarms) {
         if let Self::Amqp(outbound) = self {
             outbound.deliver(delivery);
         } else if let Self::Amqp1(endpoint) = self {
+            endpoint.set_memory_short(alarms.is_memory_near_limit());
             endpoint.deliver(delivery);
         } else if let Self::Stomp(outbound) = self {
             outbound.deliver(delivery);

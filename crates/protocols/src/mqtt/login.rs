@@ -189,7 +189,10 @@ async fn check_credentials(
         });
     }
 
+    let uses_password = node.settings.mqtt_password_first
+        && login.user.as_ref().is_some_and(|user| !user.is_empty());
     if service.certificate_login
+        && !uses_password
         && let Some(certificate) = certificate
     {
         if login.step.is_some() {

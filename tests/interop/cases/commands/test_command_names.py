@@ -18,6 +18,7 @@ import rawmqtt
 import rawstream
 from broker import reserve_port, speaks_amqp
 from mqtt_node import node  # noqa: F401
+from support.polling import until
 from support.shell import Shell
 
 
@@ -378,7 +379,8 @@ def test_the_data_moves_to_the_place_that_the_last_reload_names(sh, change, is_k
         old = Path(other_filesystem) / "old" if change == "filesystem" else sh.folder / "old"
         new = old if change == "file" else sh.folder / "new"
         # This broker has the usual directory in one of the places.
-        neighbour = {"earlier": (new, "new.db"), "shared": (new, "other.db"), "temporary": (old, "other.db")}.get(change)
+        neighbours = {"earlier": (new, "new.db"), "shared": (new, "other.db"), "temporary": (old, "other.db")}
+        neighbour = neighbours.get(change)
         if neighbour:
             write("other.conf", *neighbour)
             with server("other.conf") as other:
@@ -392,11 +394,11 @@ def test_the_data_moves_to_the_place_that_the_last_reload_names(sh, change, is_k
             assert "own" in sh(f"env MENZIL_CONFIG=own.conf {os.environ['INTEROP_BINARY']} ctl -s list_vhosts")
             if is_killed:
                 first.kill()
-        assert Path(first.listeners["data"]).exists() == (is_killed or change == "file")
+        assert Path(first.listeners["data"]).exists() == (is_killed or change != "temporary")
         with server("own.conf") as second:
             assert ctl(second, "-s list_vhosts").split() == ["/", "own"]
             assert Path(second.listeners["data"]).resolve().parent == new
-        if change in ("location", "filesystem"):
+        if change in ("location", "file", "filesystem"):
             write("own.conf", old, "old.db")
             with server("own.conf") as returned:
                 assert ctl(returned, "-s list_vhosts").split() == ["/", "own"]
@@ -405,6 +407,21 @@ def test_the_data_moves_to_the_place_that_the_last_reload_names(sh, change, is_k
         elif neighbour:
             with server("other.conf") as other:
                 assert ctl(other, "-s list_vhosts").split() == ["/", "other"]
+
+
+def test_a_sighup_during_the_start_reloads_afterwards(sh):
+    os.mkfifo(sh.folder / "pid")
+    (sh.folder / "mosquitto.conf").write_text("listener 0 127.0.0.1\nallow_anonymous true\npid_file pid\n")
+    with subprocess.Popen(["mosquitto", "-c", "mosquitto.conf"], env=sh.env, cwd=sh.folder, text=True,
+                          stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as server:
+        try:
+            # The start cannot end before its PID file has a reader.
+            until((sh.folder / "data/format").exists)
+            server.send_signal(signal.SIGHUP)
+            (sh.folder / "pid").read_text()
+            assert any("reloaded users" in line for line in server.stderr)
+        finally:
+            server.terminate()
 
 
 def test_a_command_finds_a_node_by_its_name_without_its_variables(sh):

@@ -149,6 +149,21 @@ def test_idle_timeouts_in_both_directions(node):
     assert ending(conn.expect, "begin") == ("close", "resource-limit-exceeded") and conn.heartbeats > 0
 
 
+def test_a_closed_window_holds_little_while_memory_is_short(node, until):
+    own = node()
+    session = session_on(own)
+    sender = session.sender(address := session.declare("q"))
+    for _ in range(100):
+        assert sender.publish(bytes(50_000)) == ACCEPTED
+    own.api().put("watermarks", {"memory_high_watermark": 0})
+    session.conn.expect("flow", holds=lambda found: found.incoming_window == 0)
+    narrow = session.conn.session(window=1)
+    narrow.receiver(address, 1000).receive()
+    for _ in range(20):
+        narrow.conn.session()
+    assert own.api().get(path("queues", "/", "q"))["messages_unacknowledged"] < 30
+
+
 def test_an_alarm_closes_the_windows_and_consumers_continue(node, until):
     own = node()
     session = session_on(own)

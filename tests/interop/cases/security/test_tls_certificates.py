@@ -314,6 +314,14 @@ def test_global_parameters_map_certificates_and_ports_to_virtual_hosts(node, fol
         client.disconnect()
 
 
+def test_a_password_can_take_precedence_over_the_certificate(node, folder):
+    broker = node(user_entry("device"), **files(folder), mqtt_certificate_login="true", mqtt_password_first="true",
+                  tls_login_from="common_name")
+    for login, reason in ({}, 0), ({"password": "guest"}, 0), ({"password": "wrong"}, 0x86):
+        user = {"user": "guest"} if login else {}
+        assert broker.knock(sock=secured(broker.place("mqtt-tls"), folder), **user, **login).reason == reason
+
+
 def test_a_refused_certificate_login_is_logged_with_its_name(node, folder):
     broker = node(**files(folder), mqtt_certificate_login="true", tls_login_from="common_name")
     assert broker.knock(sock=secured(broker.place("mqtt-tls"), folder), user="ignored").reason == 0x86

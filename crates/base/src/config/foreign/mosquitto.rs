@@ -121,14 +121,15 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     Ok(())
 }
 
-/// Mosquitto counts only payloads towards `max_queued_bytes`, and Menzil counts whole messages. With
-/// room for the topic of every message that mosquitto could queue, Menzil drops none that it keeps.
+/// Mosquitto counts only payloads towards `max_queued_bytes`, and Menzil counts whole messages. The
+/// allowance is for the topics of the messages that mosquitto could queue.
 fn add_allowance_for_queued_topics(
     entry: Option<&Entry>,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     const DEFAULT_MESSAGES_MAX: u64 = 1000;
     const TOPIC_BYTES: u64 = 256;
+    const ALLOWANCE_FACTOR_MAX: u64 = 15;
     let Some(entry) = entry else {
         return Ok(());
     };
@@ -140,7 +141,9 @@ fn add_allowance_for_queued_topics(
     let messages = messages
         .map_or(DEFAULT_MESSAGES_MAX, i64::unsigned_abs)
         .min(bytes);
-    let allowance = messages.saturating_mul(TOPIC_BYTES);
+    let allowance = messages
+        .saturating_mul(TOPIC_BYTES)
+        .min(bytes.saturating_mul(ALLOWANCE_FACTOR_MAX));
     out.set_number(
         "mqtt_session_bytes_max",
         bytes.saturating_add(allowance),

@@ -260,6 +260,7 @@ pub(in crate::config) fn translate(
     // These values reproduce the defaults of RabbitMQ's MQTT plugin.
     out.set_derived("mqtt_translation", "plain");
     out.set_derived("mqtt_anonymous_user", "guest");
+    out.set_derived("mqtt_password_first", true);
     out.set_derived("stomp_names_rabbitmq", true);
     // The file may keep MQTT off, or on loopback, although the management port is public.
     out.set_derived("http_mqtt_always", false);

@@ -18,9 +18,9 @@ use crate::Failure;
 use crate::aliases::claim::{DATA_DIR_VARIABLE, Owner, PRIVATE_MODE, has_server};
 
 /// The kind of owner for a broker without persistence.
-const CONFIGURATION: &str = "configuration";
+pub(super) const CONFIGURATION: &str = "configuration";
 /// The kind of owner for a broker with persistence.
-pub(super) const PERSISTENCE_FILE: &str = "persistence_file";
+const PERSISTENCE_FILE: &str = "persistence_file";
 
 /// A `mosquitto.conf` that selects its data directory itself.
 struct Configuration {
@@ -94,11 +94,6 @@ fn is_gone(owner: &Owner) -> bool {
 
 fn claim_with_persistence(destination: &Destination) -> Option<PathBuf> {
     let Destination { owner, usual } = destination;
-    if let Some(departed) = destination.departed_directory()
-        && (has_server(&departed) || relocation::write_plan(&departed, destination).is_err())
-    {
-        return Some(departed);
-    }
     if let Some(missing) = destination.missing_directory() {
         warn(&format!(
             "the data in {} was to be moved here, but no longer exists, so the server starts empty",

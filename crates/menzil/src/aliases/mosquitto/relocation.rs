@@ -1,7 +1,8 @@
 //! Moves the data to the `persistence_location` and `persistence_file` of the last reload.
 //!
 //! Mosquitto saves its state there. A running Menzil cannot change its directory, so the reload only
-//! plans the move. It is made at the stop or, after a crash, at the next start.
+//! plans the move. It is made at the stop or, after a crash, at the next start. Mosquitto leaves its last
+//! save behind, and a rollback relies on that, so the data is copied and the original stays.
 //!
 //! A plan has two parts: a file in the data directory that names the destination, and a link at the
 //! destination that leads the next start to the data. A link without that file has no effect.
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use menzil_base::log;
 use menzil_ctl::CLAIM_FILE;
 
-use super::data_dir::PERSISTENCE_FILE;
+use super::data_dir::CONFIGURATION;
 use super::warn;
 use crate::aliases::claim::{Owner, PRIVATE_MODE, synced_file, with_suffix};
 
@@ -45,16 +46,6 @@ impl Destination {
         is_this.then_some(source)
     }
 
-    /// Returns the data that has left this place, if it still belongs to the same configuration file.
-    pub(super) fn departed_directory(&self) -> Option<PathBuf> {
-        let place = self.owner.directory(&self.usual);
-        let target = forwarding_link(&place)
-            .read_link()
-            .ok()
-            .filter(|_| !place.exists())?;
-        (Owner::of(&target).ok()?.file == self.owner.file).then_some(target)
-    }
-
     /// Returns the directory that was to be moved here, if it no longer exists.
     pub(super) fn missing_directory(&self) -> Option<PathBuf> {
         let source = self.link().read_link().ok()?;
@@ -71,11 +62,6 @@ impl Destination {
     }
 }
 
-/// Returns the link that leads from a directory's former place to its new one.
-fn forwarding_link(place: &Path) -> PathBuf {
-    with_suffix(place, ".moved")
-}
-
 /// Whether the data in this directory is still to be moved.
 pub(super) fn is_planned(directory: &Path) -> bool {
     Destination::of(directory).is_some()
@@ -90,7 +76,7 @@ pub(super) fn plan(current: &Path, destination: &Destination) {
     let to = destination.usual.display();
     match write_plan(current, destination) {
         Ok(()) => log::warn(
-            "the data will be moved when the server stops",
+            "the data will be copied when the server stops",
             &[("from", &from), ("to", &to)],
         ),
         Err(error) => log::error(
@@ -100,7 +86,7 @@ pub(super) fn plan(current: &Path, destination: &Destination) {
     }
 }
 
-pub(super) fn write_plan(current: &Path, destination: &Destination) -> io::Result<()> {
+fn write_plan(current: &Path, destination: &Destination) -> io::Result<()> {
     let usual = std::path::absolute(&destination.usual)?;
     fs::create_dir_all(usual.parent().unwrap_or(&usual))?;
     let link = destination.link();
@@ -142,46 +128,38 @@ fn move_data(source: &Path, destination: &Destination) -> io::Result<()> {
     let Destination { owner, usual } = destination;
     let source = &source.canonicalize()?;
     let _lock = menzil_server::lock_directory(source).map_err(io::Error::other)?;
-    let was_persistent =
-        Owner::of(source).is_ok_and(|earlier| earlier.is_of_kind(PERSISTENCE_FILE));
+    let is_without_persistence =
+        Owner::of(source).is_ok_and(|earlier| earlier.is_of_kind(CONFIGURATION));
+    if is_without_persistence && is_same(source, usual) {
+        synced_file(source, &owner.encode())?.persist(source.join(CLAIM_FILE))?;
+        cancel(source);
+        return sync(source);
+    }
+
     let beside = &owner.directory_beside(usual);
-    let is_usual_free = !usual.exists()
-        || is_same(source, usual)
-        || Owner::of(usual).is_ok_and(|other| other == *owner);
+    let is_usual_free = !usual.exists() || Owner::of(usual).is_ok_and(|other| other == *owner);
     let target = if is_usual_free { usual } else { beside };
+    let partial = &with_suffix(target, ".partial");
+    if partial.exists() {
+        fs::remove_dir_all(partial)?;
+    }
+    copy_directory(source, partial).inspect_err(|_| drop(fs::remove_dir_all(partial)))?;
+    fs::remove_file(partial.join(PLAN_FILE))?;
+    synced_file(partial, &owner.encode())?.persist(partial.join(CLAIM_FILE))?;
+    sync(partial)?;
+
     // Mosquitto overwrites what an earlier run has left there.
     for earlier in [beside, target] {
         if earlier.exists() && !is_same(source, earlier) {
             set_aside(earlier)?;
         }
     }
-
-    synced_file(source, &owner.encode())?.persist(source.join(CLAIM_FILE))?;
-    let is_copied = !is_same(source, target) && fs::rename(source, target).is_err();
-    if is_copied {
-        let partial = with_suffix(target, ".partial");
-        if partial.exists() {
-            fs::remove_dir_all(&partial)?;
-        }
-        copy_directory(source, &partial).inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
-        fs::rename(&partial, target)?;
-    }
-    let parent = destination.parent()?;
-    sync(&parent)?;
-    cancel(target);
-    sync(&parent)?;
-    if is_copied {
-        // The copy is in use from now on, even if the original cannot be removed.
-        cancel(source);
-        let _ = fs::remove_dir_all(source);
-    }
-    // These links only let the file return to its earlier location.
-    let _ = fs::remove_file(forwarding_link(target));
-    let _ = fs::remove_file(forwarding_link(source));
-    if !source.exists() && was_persistent {
-        let _ = symlink(target, forwarding_link(source));
-    }
-    Ok(())
+    fs::rename(partial, target)?;
+    let parent = &destination.parent()?;
+    sync(parent)?;
+    cancel(source);
+    sync(parent)?;
+    sync(source)
 }
 
 fn set_aside(directory: &Path) -> io::Result<()> {

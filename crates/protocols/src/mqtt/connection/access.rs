@@ -64,10 +64,7 @@ impl Connection {
         };
         let connection = &self.state.connection;
         let by_certificate = || {
-            let certificate = connection
-                .certificate()
-                .filter(|_| self.service.certificate_login)?;
-            let mut names = certificate.user_names.iter();
+            let mut names = connection.certificate()?.user_names.iter();
             names.find_map(|name| {
                 look_up(CERTIFICATE_MAPPING, str::from_utf8(name.as_bytes()).ok()?)
             })

@@ -156,11 +156,11 @@ impl Connection {
             return None;
         }
         let mapped = self.mapped_virtual_host();
-        let named = self.take_virtual_host_prefix(login);
-        // A login by certificate ignores the user name.
-        let has_certificate_login =
-            self.service.certificate_login && self.state.connection.certificate().is_some();
-        let named = named.filter(|_| !has_certificate_login || mapped.is_none());
+        // As in RabbitMQ, the mappings take precedence for a client with a certificate.
+        let may_choose = mapped.is_none() || self.state.connection.certificate().is_none();
+        let named = may_choose
+            .then(|| self.take_virtual_host_prefix(login))
+            .flatten();
         let mut vhost = named
             .or_else(|| mapped.clone())
             .unwrap_or_else(|| self.service.vhost.clone());

@@ -106,16 +106,15 @@ pub(super) fn scope(key: &str) -> Option<Scope> {
     Some(*scope)
 }
 
+/// Whether the value of this key begins with a number.
 pub(super) fn is_numeric(key: &str) -> bool {
-    key.starts_with("max_")
-        || key.starts_with("global_max_")
-        || [
-            "maximum_qos",
-            "message_size_limit",
-            "sys_interval",
-            "log_facility",
-        ]
-        .contains(&key)
+    #[rustfmt::skip]
+    const OTHERS: [&str; 11] = [
+        "bridge_max_packet_size", "bridge_receive_maximum", "bridge_session_expiry_interval",
+        "keepalive_interval", "listener", "log_facility", "maximum_qos", "message_size_limit", "port",
+        "restart_timeout", "sys_interval",
+    ];
+    key.starts_with("max_") || key.starts_with("global_max_") || OTHERS.contains(&key)
 }
 
 pub(in super::super) fn is_known_key(key: &str) -> bool {

@@ -102,17 +102,17 @@ fn set_log_file(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError>
 /// Mosquitto reads the digits at the start of a value, and ignores the rest.
 fn cut_after_number(entry: &mut Entry, out: &mut Translation) {
     let word = entry.first_word();
-    let length = word.find(|character: char| !character.is_ascii_digit() && character != '-');
-    if let Some(length @ 1..) = length {
-        entry.value.truncate(length);
-        out.add_notice(
-            entry,
-            format!(
-                "is read as {}, as in mosquitto: remove the text after the number",
-                entry.value
-            ),
-        );
+    let rest = word.strip_prefix('-').unwrap_or(word);
+    let suffix = rest.trim_start_matches(|character: char| character.is_ascii_digit());
+    if suffix.is_empty() || suffix == rest {
+        return;
     }
+    let number = word.strip_suffix(suffix).unwrap_or(word).to_owned();
+    entry.value = entry.value.replacen(word, &number, 1);
+    out.add_notice(
+        entry,
+        format!("is read as {number}, as in mosquitto: remove the text after the number"),
+    );
 }
 
 impl File {
