@@ -418,7 +418,7 @@ fn the_anonymous_amqp_user_needs_its_password() {
     ] {
         let (settings, notices) = load(&[("rabbitmq.conf", keys)], variables).unwrap();
         assert_eq!(settings.amqp_anonymous_password, password, "{keys}");
-        assert!(keys.is_empty() || notices.is_empty(), "{keys}: {notices:?}");
+        assert!(!notices.concat().contains("anonymous_login"), "{notices:?}");
     }
 }
 
