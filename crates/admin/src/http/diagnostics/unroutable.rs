@@ -176,8 +176,8 @@ fn summary(
     name: &Name,
     unroutable: Option<&UnroutableExchange>,
 ) -> UnroutableSummary {
-    let (counts, recent): (UnroutableCounts, UnroutableCounts) =
-        unroutable.map_or_default(|unroutable| (unroutable.counts, unroutable.recent));
+    let counts: UnroutableCounts = unroutable.map_or_default(|unroutable| unroutable.counts);
+    let recent: UnroutableCounts = unroutable.map_or_default(|unroutable| unroutable.recent);
     UnroutableSummary {
         vhost: text(&shard.name),
         name: text(name),
