@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_model::QueueId;
 use menzil_mqtt::codec::Qos;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::Instant;
@@ -17,8 +18,8 @@ use tokio::time::Instant;
 use super::{Bridge, Direction};
 use crate::status::{BridgeObstacle, Link, State};
 
-/// How often a bridge with outgoing messages checks its session. A burst that fills half of the
-/// session in this time is seen too late.
+/// How often a bridge with outgoing messages checks its session. A faster burst takes the session
+/// beyond its limits, which are suspended while the bridge is connected.
 const CHECK_PERIOD: Duration = Duration::from_millis(20);
 /// How long backpressure outlasts a backlog, because the publishers that have waited send bursts.
 const LINGER: Duration = Duration::from_secs(30);
@@ -33,6 +34,8 @@ pub(super) struct Backpressure<'a> {
     ends_at: Option<Instant>,
     /// Whether the session was more than half full at the last check.
     has_backlog: bool,
+    /// The session, while its limits are suspended for a connection.
+    connected_session: Option<QueueId>,
 }
 
 impl<'a> Backpressure<'a> {
@@ -47,6 +50,22 @@ impl<'a> Backpressure<'a> {
             check_at: Instant::now(),
             ends_at: None,
             has_backlog: false,
+            connected_session: None,
+        }
+    }
+
+    /// Call this once the session is open for a connection to the other broker.
+    pub(super) fn record_connection(&mut self) {
+        if self.is_enabled {
+            self.connected_session = self.shard.suspend_bridge_limits(self.client_id);
+        }
+    }
+
+    /// A burst since the last check must begin the backpressure, so that the session keeps its excess.
+    pub(super) fn record_disconnection(&mut self) {
+        if let Some(session) = self.connected_session.take() {
+            self.check(Instant::now());
+            self.shard.restore_bridge_limits(session);
         }
     }
 
@@ -61,17 +80,21 @@ impl<'a> Backpressure<'a> {
         }
         let now = Instant::now();
         if now >= self.check_at {
-            self.check_at = now + CHECK_PERIOD;
-            self.has_backlog = self
-                .shard
-                .inspect(|shard| shard.is_session_half_full(self.client_id));
-            if self.has_backlog && self.is_enabled {
-                self.extend(now);
-            } else if self.ends_at.is_some_and(|at| at <= now) {
-                self.end();
-            }
+            self.check(now);
         }
         Some(self.check_at)
+    }
+
+    fn check(&mut self, now: Instant) {
+        self.check_at = now + CHECK_PERIOD;
+        self.has_backlog = self
+            .shard
+            .inspect(|shard| shard.is_session_half_full(self.client_id));
+        if self.has_backlog && self.is_enabled {
+            self.extend(now);
+        } else if self.ends_at.is_some_and(|at| at <= now) {
+            self.end();
+        }
     }
 
     /// Shows in the link's status why publishers may be waiting for a bridge that has no connection.
@@ -105,6 +128,7 @@ impl<'a> Backpressure<'a> {
 
 impl Drop for Backpressure<'_> {
     fn drop(&mut self) {
+        self.record_disconnection();
         // Links stop before clients do, and the publishers that wait must not continue in between.
         if !self.link.stops_with_node.load(Ordering::Acquire) {
             self.end();

@@ -105,6 +105,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     ) -> Self {
         let bridge = local.bridge;
         let session = local.open(limits.in_flight_max);
+        local.backpressure.record_connection();
         local.needs_retained_sync |= !limits.is_session_present;
         let delay = if local.delays_retained {
             SAMPLE_PERIOD

@@ -55,12 +55,18 @@ pub(crate) async fn run(
     }
 }
 
-/// Keeps the number of waiting outgoing messages in the link's status current. It never returns.
+/// Keeps the numbers of waiting and of dropped outgoing messages in the link's status current. It never
+/// returns.
 async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
+    let view = || shard.inspect(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
+    let mut counted_drops = view().map_or(0, |session| session.dropped);
     loop {
         sleep(SAMPLE_PERIOD).await;
-        let session = shard.inspect(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
+        let session = view();
+        let drops = session.as_ref().map_or(0, |session| session.dropped);
         let mut status = link.status.lock();
+        status.dropped += drops.saturating_sub(counted_drops);
+        counted_drops = drops;
         // The messages that the bridge holds are already counted as pending.
         status.source_length =
             session.map(|session| session.ready + session.in_flight.saturating_sub(status.pending));
@@ -201,6 +207,7 @@ async fn relay_messages(
     let forwarded = link.status.lock().forwarded;
     let relay = Relay::new(local, link, transport, limits);
     let outcome = Box::pin(relay.run(stop)).await;
+    local.backpressure.record_disconnection();
     if local.bridge.is_locally_clean {
         // The session has ended with its connection.
         local.backpressure.end();

@@ -308,6 +308,30 @@ def test_publishers_wait_for_a_broker_that_acknowledges_nothing(node, listen):
     status(edge, lambda one: not one["blocked"])
 
 
+def test_the_first_burst_does_not_overflow_the_session_of_a_connected_bridge(node, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    edge = node("mqtt_session_messages_max = 100\n" + bridge)
+    peer = Peer(listener).answer({RECEIVE_MAX: 1})
+    status(edge, lambda one: one["state"] == "running")
+    with Site(edge).open() as conn:
+        conn.call(1, "tx.select")
+        for payload in numbers(0, 2000):
+            conn.publish(1, "amq.topic", "out", payload, {"delivery_mode": 2})
+        conn.call(1, "tx.commit")
+    assert peer.payloads(2000) == numbers(0, 2000)
+
+
+def test_a_bridge_counts_what_its_session_drops(node, listen):
+    listener, address = listen()
+    listener.close()
+    edge = node("mqtt_session_messages_max = 100\n" + table("up", address=address, topic="out out 1"))
+    status(edge, lambda one: one["state"] == "error")
+    edge.mqtt().publish_all([("out", payload) for payload in numbers(0, 130)])
+    status(edge, lambda one: one["dropped"] == 30)
+
+
 def test_publishers_wait_for_a_bridge_whose_socket_is_full_of_qos_0(node, listen):
     listener, address = listen()
     bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,

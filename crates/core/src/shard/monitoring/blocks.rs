@@ -6,7 +6,7 @@
 //!
 //! Invariant: `blocked_count` is the number of tracked backlogs that have a block.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::QueueId;
@@ -62,6 +62,8 @@ pub(super) struct Blocks {
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
     /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
+    /// The sessions of the connected bridges that forward messages of QoS 1 or 2.
+    pub(super) connected_bridges: BTreeSet<QueueId>,
     /// The sessions of the bridges whose other broker does not keep up.
     pub(super) slow_bridges: BTreeMap<QueueId, SlowBridge>,
     /// The sessions whose limits are suspended for a time.

@@ -2,7 +2,7 @@
 //!
 //! The acknowledgements of a throttled client are behind its publishes, and a bridge may have lost its
 //! connection only briefly. Such a session drops nothing for a *grace period*, and neither does that of a
-//! slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
+//! connected or slow bridge. It can be blocked like any other backlog meanwhile, and no publish would trim it then,
 //! so the end of a grace period does. Only the oldest messages can be trimmed, so a session that drops
 //! the newest gets no grace period.
 //!
@@ -33,6 +33,23 @@ pub(super) struct GracePeriod {
 }
 
 impl Shard {
+    /// Suspends the limits of a connected bridge's session, because a burst can fill it before the
+    /// bridge makes its publishers wait. Returns the argument for [`Self::restore_bridge_limits`].
+    #[doc(hidden)]
+    pub fn suspend_bridge_limits(&mut self, client_id: &[u8]) -> Option<QueueId> {
+        let id = self.session_id(client_id)?;
+        self.monitoring.blocks.connected_bridges.insert(id);
+        self.update_limits_of_session(id);
+        Some(id)
+    }
+
+    /// Records that the bridge of a session is no longer connected.
+    #[doc(hidden)]
+    pub fn restore_bridge_limits(&mut self, id: QueueId) {
+        self.monitoring.blocks.connected_bridges.remove(&id);
+        self.update_limits_of_session(id);
+    }
+
     /// Begins a grace period for a session that is more than half full and has none.
     pub(crate) fn begin_grace_period(&mut self, id: QueueId) {
         if let Some(session) = self.queues.by_id.get_or_copy(&id)
@@ -169,7 +186,9 @@ impl Shard {
         let blocks = &self.monitoring.blocks;
         let drops_newest = || self.queues.by_id.inspect(id, drops_oldest) == Some(false);
         let floor = match blocks.grace_periods.get(&id) {
-            _ if blocks.slow_bridges.contains_key(&id) => {
+            _ if blocks.connected_bridges.contains(&id)
+                || blocks.slow_bridges.contains_key(&id) =>
+            {
                 self.margin_under_quota().filter(|_| drops_newest())
             }
             Some(period) if period.reviews_left > 0 => period.size_max,
@@ -181,7 +200,7 @@ impl Shard {
     /// Decides again which limits are suspended, after a change of the limits or of the quota.
     pub(crate) fn keep_session_limits_suspended(&mut self) {
         let blocks = &self.monitoring.blocks;
-        let bridges = blocks.slow_bridges.keys();
+        let bridges = blocks.slow_bridges.keys().chain(&blocks.connected_bridges);
         let ids: Vec<_> = bridges
             .chain(blocks.grace_periods.keys())
             .copied()

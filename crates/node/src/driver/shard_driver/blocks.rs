@@ -79,6 +79,16 @@ impl ShardDriver {
         self.change_blocks(|shard| shard.set_collection_size(backlog, size));
     }
 
+    /// See [`Shard::suspend_bridge_limits`].
+    pub fn suspend_bridge_limits(&self, client_id: &[u8]) -> Option<QueueId> {
+        self.change_blocks(|shard| shard.suspend_bridge_limits(client_id))
+    }
+
+    /// See [`Shard::restore_bridge_limits`].
+    pub fn restore_bridge_limits(&self, session: QueueId) {
+        self.change_blocks(|shard| shard.restore_bridge_limits(session));
+    }
+
     /// See [`Shard::begin_bridge_backpressure`].
     pub fn begin_bridge_backpressure(&self, client_id: &[u8], name: &str) {
         self.change_blocks(|shard| shard.begin_bridge_backpressure(client_id, name));
