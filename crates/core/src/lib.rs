@@ -82,8 +82,8 @@ pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
     BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, CollectionSize,
-    IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaUsage, Resource, Stage, Survey,
-    Weights,
+    IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaBlock, QuotaUsage, Resource,
+    Stage, Survey, Weights,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

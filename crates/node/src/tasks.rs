@@ -30,7 +30,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(monitor::journal::watch(Arc::clone(node))),
         tokio::spawn(monitor::watermarks::watch(Arc::clone(node))),
         tokio::spawn(monitor::replica_pressure::watch(Arc::clone(node))),
-        tokio::spawn(monitor::short_disks::watch(Arc::clone(node))),
+        tokio::spawn(monitor::member_disks::watch(Arc::clone(node))),
         tokio::spawn(monitor::stored_blocks::watch(Arc::clone(node))),
         tokio::spawn(stored_clock::renew_loop(Arc::clone(node))),
         tokio::spawn(events::publish_loop(Arc::clone(node))),

@@ -116,13 +116,15 @@ impl Client {
         messages.iter().enumerate().find_map(|(index, message)| {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
-            let adds_copies = is_from_stream || (source.is_some() && block.has_several_targets);
+            let adds_copies = is_from_stream || (source.is_some() && block.target_count > 1);
             // Reading a stream frees nothing, so it stops before the links that can end the block.
             let is_stopped = block.stops_copies || (is_from_stream && !block.has_exemptions());
-            let is_exempt = if adds_copies && is_stopped {
+            let would_be_dropped = block.protects_session && !block.has_exemptions();
+            let is_exempt = if would_be_dropped || (adds_copies && is_stopped) {
                 false
             } else if block.is_quota {
                 *origin != MessageOrigin::New
+                    || batch.try_use_link_credit(self.key.connection, &block, publish.total_bytes())
             } else {
                 // A reason names the backlog that causes the block.
                 source_reason.as_ref() == Some(&block.full_reason)

@@ -21,8 +21,8 @@ use menzil_model::{Fact, Name};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use entries::StoredBlock;
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
+pub(crate) use entries::{MemberDisk, StoredBlock, StoredQuotaBlock};
 pub use expression::Expression;
 pub(crate) use store::CatalogStore;
 pub use trace::MessageTrace;
@@ -80,8 +80,10 @@ pub struct Catalog {
     pub silences: Section<2, Value>,
     /// The backlogs of each virtual host that are blocked for disk space outside their messages.
     pub(crate) blocked_backlogs: Section<1, Vec<StoredBlock>>,
-    /// The headroom of the members for whose disks backlogs are blocked, by [`cluster::node_key`].
-    pub(crate) short_disks: Section<1, u64>,
+    /// The virtual hosts that have grown since they reached `max-bytes`.
+    pub(crate) quota_blocks: Section<1, StoredQuotaBlock>,
+    /// The disk space of the members, by [`cluster::node_key`].
+    pub(crate) member_disks: Section<1, MemberDisk>,
 }
 
 impl Catalog {
@@ -216,7 +218,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 27] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn StoredSection); 28] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.deleted_default_users),
@@ -244,7 +246,8 @@ impl Catalog {
             ("open-alert", &mut self.open_alerts),
             ("silence", &mut self.silences),
             ("blocked-backlogs", &mut self.blocked_backlogs),
-            ("short-disk", &mut self.short_disks),
+            ("quota-block", &mut self.quota_blocks),
+            ("member-disk", &mut self.member_disks),
         ]
     }
 }

@@ -21,7 +21,7 @@ use menzil_base::config::Settings;
 use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_cluster::NodeId;
-use menzil_core::{Pressure, Weights};
+use menzil_core::{Pressure, Stage, Weights};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -138,6 +138,8 @@ pub struct Alarms {
     pub(crate) known_weights: Mutex<Weights>,
     /// The last report of each other node that is near its limit.
     pub(crate) replica_pressure: Mutex<BTreeMap<NodeId, ReplicaPressure>>,
+    /// The stage that the disk of each member that is down or behind will have once it has caught up.
+    pub(crate) estimated_disks: Mutex<BTreeMap<NodeId, Stage>>,
     /// These are dropped when the other nodes have applied this node's next report.
     pub(crate) report_waiters: Mutex<Vec<oneshot::Sender<()>>>,
     /// The number of snapshots that this node is sending.
@@ -180,6 +182,7 @@ impl Alarms {
             pressure: Mutex::default(),
             known_weights: Mutex::default(),
             replica_pressure: Mutex::default(),
+            estimated_disks: Mutex::default(),
             report_waiters: Mutex::default(),
             snapshot_count: AtomicU32::new(0),
             own_charge_factor: AtomicU64::new(0),
@@ -389,6 +392,8 @@ pub(crate) struct Watermarks {
     pub(crate) handoffs: HandoffMemory,
     /// Whether a backlog has been blocked since memory use came near the watermark.
     pub(crate) has_blocked_near_limit: bool,
+    /// Whether a reading has been taken since the start.
+    pub(crate) has_reading: bool,
 }
 
 impl Alarms {
@@ -422,6 +427,7 @@ impl Watermarks {
             trimmer: HeapTrimmer::new(),
             handoffs: HandoffMemory::default(),
             has_blocked_near_limit: false,
+            has_reading: false,
         }
     }
 }

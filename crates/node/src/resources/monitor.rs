@@ -5,9 +5,9 @@
 mod backlogs;
 mod body_cache;
 pub(crate) mod journal;
+pub(crate) mod member_disks;
 mod pace;
 pub(crate) mod replica_pressure;
-pub(crate) mod short_disks;
 mod snapshot_throttle;
 mod stages;
 pub(crate) mod stored_blocks;

@@ -98,7 +98,7 @@ pub fn prepare_first_member(node: &Node, local_peer: &Peer) -> Result<(), Change
         // Discard any earlier membership, and the stored clock, which only a single node uses.
         catalog.members.remove_where(|_| true);
         catalog.groups.remove_where(|_| true);
-        catalog.short_disks.remove_where(|_| true);
+        catalog.member_disks.remove_where(|_| true);
         catalog.clock.remove_where(|_| true);
         catalog.add_member(local_peer.clone());
 

@@ -64,7 +64,7 @@ impl ForcedRecovery {
         catalog.members.remove_where(|_| true);
         catalog.removed_members.remove_where(|_| true);
         catalog.tokens.remove_where(|_| true);
-        catalog.short_disks.remove_where(|_| true);
+        catalog.member_disks.remove_where(|_| true);
         catalog.add_member(local_peer.clone());
 
         let mut entry = catalog.cluster_entry();

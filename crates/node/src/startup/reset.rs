@@ -105,6 +105,7 @@ fn clear(catalog: &mut Catalog) {
     catalog.ingest_rules.remove_where(|_| true);
     catalog.silences.remove_where(|_| true);
     catalog.blocked_backlogs.remove_where(|_| true);
+    catalog.quota_blocks.remove_where(|_| true);
     catalog.audit.cursors.remove_where(|_| true);
     catalog.pending_import.remove_where(|_| true);
 }

@@ -228,6 +228,8 @@ def test_a_returning_node_drops_its_replica_or_says_what_it_needs(tmp_path):
         first, second, small = cluster
 
         def while_away(queue, messages):
+            # Until it starts again, its disk does not limit the backlog.
+            small.ctl("set_disk_free_limit", "0")
             small.kill()
             publish(cluster, queue, messages)
             shorten_log(cluster, first)

@@ -5,6 +5,7 @@ Each node has a file system of its own, so that no other process changes its fre
 
 import contextlib
 import json
+import re
 import shutil
 import signal
 import sqlite3
@@ -25,6 +26,7 @@ from support.http_receiver import Receiver
 from support.ingest import put_rule
 from support.message_imports import line
 from support.polling import until
+from support.stored import has_stored, journal_bytes
 from test_backup import following
 from test_full_disk import PERSISTENT, Publisher, declare, small_disk  # noqa: F401
 from watched import Watched
@@ -64,13 +66,10 @@ def findings(node, kind):
     return [one for one in node.api().get("doctor")["findings"] if one["kind"] == kind]
 
 
-def has_stored(node, section):
-    """Whether the node's journal has an entry of that section of the catalog."""
-    for path in node.data.iterdir():
-        with contextlib.suppress(FileNotFoundError):
-            if path.name.startswith(("segment-", "checkpoint-")) and section in path.read_bytes():
-                return True
-    return False
+def knows_disk_below(node, headroom_bytes):
+    """Whether the node's journal has an entry for a member with at most that much space."""
+    entries = re.findall(rb'"headroom_bytes":(\d+)', journal_bytes(node))
+    return any(int(entry) <= headroom_bytes for entry in entries)
 
 
 def test_a_high_limit_throttles_only_when_it_is_close(node):
@@ -403,6 +402,20 @@ def test_a_large_collection_gets_no_new_share_of_the_disk_at_a_restart(small_dis
         publisher.expect(0, "connection.unblocked")
 
 
+def test_a_block_that_would_outlast_the_margin_also_outlasts_a_restart(small_disk):  # noqa: F811
+    subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
+    with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=40 MiB"])) as node:
+        node.start()
+        flood(node.amqp("q", confirms=True), "", "q")
+        until(lambda: has_stored(node, b"blocked-backlogs"), "the stored block")
+        node.stop()
+        # Throttling begins at 46 MiB above the limit, and blocks end at 57 MiB.
+        used_mib = shutil.disk_usage(small_disk).used // MIB
+        subprocess.run(["mount", "-o", f"remount,size={used_mib + 40 + 52}m", small_disk], check=True)
+        node.start()
+        assert flood(node.amqp(confirms=True), "", "q") == ("low on disk: queue 'q' is using up the space", 0)
+
+
 def test_a_queue_that_keeps_transactions_on_disk_stays_blocked_after_a_restart(small_disk):  # noqa: F811
     subprocess.run(["mount", "-o", "remount,size=128m", small_disk], check=True)
     with contextlib.closing(Watched(small_disk / "data", ["disk_free_limit=80 MiB"])) as node:
@@ -599,13 +612,36 @@ def test_nodes_that_restart_remember_the_short_disk_of_one_that_is_down(tmp_path
         declare(leader)
         leave_headroom(fullest, 64, 20)
         assert "queue 'q'" in flood(Publisher(leader).conn, "", "q")[0]
-        until(lambda: all(has_stored(node, b"short-disk") for node in (leader, other)), "the stored report")
+        until(lambda: all(knows_disk_below(node, 20 * MIB) for node in (leader, other)), "the stored report")
         for node in fullest, other, leader:
             node.stop()
         leader.start()
         other.start()
         reason, count = flood(Publisher(cluster.leader()).conn, "", "q")
         assert "queue 'q'" in reason and count * len(BODY) < 8 * MIB
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_small_follower_that_is_down_keeps_the_space_to_catch_up(tmp_path, restarts):
+    with SmallDisks(tmp_path, [400] * 3, ["segment_bytes=4 MiB", "disk_free_limit=32 MiB"]) as cluster:
+        leader, [small, other] = cluster.leader(), cluster.followers()
+        declare(leader)
+        subprocess.run(["mount", "-o", "remount,size=160m", small.data.parent], check=True)
+        until(lambda: all(knows_disk_below(node, 128 * MIB) for node in (leader, other)), "the stored report")
+        small.stop()
+        for node in (other, leader) if restarts else ():
+            node.stop()
+            node.start()
+        leader = cluster.leader()
+        until(lambda: not all(one["running"] for one in leader.status()["nodes"]), "the member to be missed")
+        reason, count = flood(Publisher(leader).conn, "", "q")
+        assert "queue 'q'" in reason and 32 * MIB < count * len(BODY) < 120 * MIB
+        small.start()
+        cluster.wait_until_replicated()
+        leader.ctl("move_leader", small.name)
+        until(lambda: cluster.leader() is small, "the new leader")
+        assert ready_count(Publisher(small).conn, 1, "q") >= count
+        assert small.api().get("watermarks")["alarms"] == []
 
 
 @pytest.mark.parametrize("route, body", [("q/import", line(BODY.decode())), ("source/copy", {"to": "q", "count": 1})],

@@ -24,6 +24,7 @@ from support.http_backend import backend  # noqa: F401
 from support.links import ALL, Site, numbers
 from support.message_imports import line
 from support.polling import until
+from support.stored import has_stored
 
 QUOTA = "vhost-limits/%2F/max-bytes"
 NOTIFIED = {"capabilities": {"connection.blocked": True}}
@@ -388,3 +389,55 @@ def test_a_throttled_amqp1_sender_gets_little_credit_beside_a_receiver(node):
     for _ in range(40):
         assert sender.publish(bytes(10_000)) == rawamqp1.ACCEPTED
         assert sender.credit <= 13
+
+
+@pytest.mark.parametrize("link", ["federation", "shovel"])
+def test_two_sites_that_forward_to_each_other_continue_at_their_quotas(node, link):
+    sites = [Site(node(), name) for name in "ab"]
+    pairs = [(sites[0], sites[1]), (sites[1], sites[0])]
+    for site in sites:
+        site.call("exchange.declare", exchange="x", type="topic", durable=True)
+        site.declare("latest", {"x-max-length": 1}, "x", "#")
+        site.declare("unconsumed", exchange="x", key="rare")
+        site.declare("out", exchange="amq.fanout")
+
+    def control(verb):
+        for site in sites:
+            site.api.put(f"parameters/federation-upstream/%2F/other/{verb}", {})
+            until(lambda site=site: site.api.get("federation-links")[0]["paused"] == (verb == "pause"))
+
+    if link == "federation":
+        for site, other in pairs:
+            site.federate("^x$", "exchanges", other={"uri": other.uri})
+            site.links_run()
+            until(lambda other=other: other.bound_keys("x") == ["#", "rare"])
+        control("pause")
+    for site in sites:
+        for _ in range(10):
+            site.publish("rare", [bytes(10_000)], "x" if link == "federation" else "amq.fanout")
+            site.publish("usual", [bytes(10_000)] * 19, "x" if link == "federation" else "amq.fanout")
+        site.api.put(QUOTA, {"value": 2_000_000})
+    if link == "federation":
+        control("resume")
+    else:
+        for site, other in pairs:
+            site.shovel(src_queue="out", dest_uri=other.uri, dest_exchange="x")
+    for site in sites:
+        until(lambda site=site: site.length("unconsumed") == (20 if link == "federation" else 10))
+
+
+def test_a_restart_allows_no_new_excess_over_the_quota(node):
+    broker = node()
+    block(broker.api())
+
+    def publish_as_consumer(body):
+        conn = amqp(broker)
+        conn.call(1, "basic.consume", queue="q")
+        conn.publish(1, "", "full", body, PERSISTENT)
+        return conn
+
+    publish_as_consumer(bytes(17 << 20)).expect(1, "basic.ack")
+    until(lambda: has_stored(broker, b"quota-block"), "the stored block")
+    broker.stop()
+    broker.start()
+    expect_blocked(publish_as_consumer(b"more"))

@@ -31,11 +31,13 @@ pub struct PublishBlock {
     pub is_quota: bool,
     /// Whether only a bridge whose other broker is behind stops the publish, and no space is short.
     pub is_slow_bridge: bool,
+    /// Whether the block keeps an MQTT session from dropping messages.
+    pub protects_session: bool,
     pub(crate) exemption: Exemption,
     /// Whether the message says that a running task has sent it.
     pub(crate) is_subtask: bool,
-    /// Whether the message is routed to more than one queue.
-    pub has_several_targets: bool,
+    /// The number of queues to which an exchange routes the message, or 0 for another publish.
+    pub target_count: u64,
     /// Whether a link that stores more than it removes must wait, although it moves messages within
     /// the virtual host.
     pub stops_copies: bool,
@@ -57,8 +59,9 @@ impl PublishBlock {
             full_reason,
             is_quota: false,
             is_slow_bridge: false,
+            protects_session: false,
             is_subtask: false,
-            has_several_targets: false,
+            target_count: 0,
             stops_copies: false,
             exemption,
             cause: None,

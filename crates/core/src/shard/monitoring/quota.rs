@@ -7,6 +7,7 @@ use menzil_model::Map;
 
 use super::backlog::{BacklogId, Measurement};
 use super::excess::Excess;
+use super::link_credit::LinkCredit;
 use super::stall::{StallCredit, StallLimit};
 use super::work::WorkQueues;
 
@@ -25,10 +26,22 @@ pub(super) struct Quota {
     /// The size with which `used_bytes` includes each backlog that got a message since the scan.
     counted_bytes: Map<BacklogId, u64>,
     pub(super) credit: StallCredit,
+    pub(super) link_credit: LinkCredit,
     pub(super) work: WorkQueues,
     /// The largest backlog of the last scan.
     pub(super) largest: SizedBacklog,
     largest_in_scan: SizedBacklog,
+}
+
+/// The block of a virtual host that has reached `max-bytes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuotaBlock {
+    /// The limit.
+    pub bytes_max: u64,
+    /// The size of the virtual host from which the excess is measured.
+    pub start_bytes: u64,
+    /// Whether incoming links have added most of what they may.
+    pub has_link_debt: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +59,7 @@ impl Quota {
             used_bytes_min: u64::MAX,
             counted_bytes: Map::default(),
             credit: StallCredit::default(),
+            link_credit: LinkCredit::default(),
             work: WorkQueues::default(),
             largest: SizedBacklog::default(),
             largest_in_scan: SizedBacklog::default(),
@@ -56,8 +70,14 @@ impl Quota {
         self.is_reached || self.bytes_max.saturating_sub(self.used_bytes) < NEAR_BYTES
     }
 
+    /// The debt of links has its own limit, and does not use up the exemptions of workers.
     pub(super) fn excess(&self) -> Excess {
-        Excess::of_quota(self.used_bytes.saturating_sub(self.used_bytes_min))
+        let debt_bytes = self.link_credit.debt_bytes;
+        Excess::of_quota(self.growth_bytes().saturating_sub(debt_bytes))
+    }
+
+    fn growth_bytes(&self) -> u64 {
+        self.used_bytes.saturating_sub(self.used_bytes_min)
     }
 
     /// Scales what the publishes of stalled workers may add to a tenth of the limit.
@@ -70,6 +90,31 @@ impl Quota {
                 .remaining_bytes
                 .min(bytes_max.saturating_sub(excess.bytes)),
             guaranteed_bytes: unscaled.guaranteed_bytes.min(bytes_max / 2),
+        }
+    }
+
+    /// This is twice the margin for resuming, so that it ends the block of a broker with the same limit.
+    pub(super) fn link_debt_bytes_max(&self) -> u64 {
+        self.bytes_max.div_ceil(10)
+    }
+
+    /// Returns what a shard that starts must know in order to continue the block.
+    pub(super) fn block(&self) -> Option<QuotaBlock> {
+        self.is_reached.then(|| QuotaBlock {
+            bytes_max: self.bytes_max,
+            start_bytes: self.used_bytes_min.min(self.used_bytes),
+            has_link_debt: self.link_credit.debt_bytes > self.link_debt_bytes_max() / 4 * 3,
+        })
+    }
+
+    /// Measures the excess as before a restart, unless the limit has changed or the block has ended.
+    pub(super) fn restore(&mut self, block: QuotaBlock) {
+        if !self.is_reached || block.bytes_max != self.bytes_max {
+            return;
+        }
+        self.used_bytes_min = self.used_bytes_min.min(block.start_bytes);
+        if block.has_link_debt {
+            self.link_credit.debt_bytes = self.link_debt_bytes_max().min(self.growth_bytes());
         }
     }
 
@@ -113,6 +158,7 @@ impl Quota {
         };
         if !self.is_reached {
             self.credit = StallCredit::default();
+            self.link_credit = LinkCredit::default();
             self.work = WorkQueues::default();
         }
         self.counted_bytes = Map::default();

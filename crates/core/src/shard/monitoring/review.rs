@@ -11,7 +11,7 @@ use super::collection::CollectionSize;
 use super::excess::EXCESS_BYTES_MAX;
 use super::indirect::IndirectCause;
 use super::pressure::{Pressure, Resource, Stage, Weights};
-use super::quota::{Quota, SizedBacklog};
+use super::quota::{Quota, QuotaBlock, SizedBacklog};
 use crate::queue::{Queue, QueueRole};
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
@@ -64,6 +64,8 @@ pub struct QuotaUsage {
     pub bytes_max: u64,
     /// Whether the limit blocks publishers.
     pub is_reached: bool,
+    /// That block, in the form that can be restored after a restart.
+    pub block: Option<QuotaBlock>,
     /// The largest backlog, and the size of its messages.
     pub largest: Option<(BacklogName, u64)>,
 }
@@ -488,7 +490,16 @@ impl Shard {
             used_bytes: quota.used_bytes,
             bytes_max: quota.bytes_max,
             is_reached: quota.is_reached,
+            block: quota.block(),
         })
+    }
+
+    /// Continues a block from before a restart, which would otherwise allow another excess.
+    #[doc(hidden)]
+    pub fn restore_quota_block(&mut self, block: QuotaBlock) {
+        if let Some((quota, _)) = &mut self.monitoring.blocks.quota {
+            quota.restore(block);
+        }
     }
 
     /// Adds the messages in [`QUEUES_PER_SCAN`] slots from `start` to `sum_bytes`, and returns
@@ -506,7 +517,7 @@ impl Shard {
         if quota.is_reached {
             let slice = self.queues.by_id.values_in_slots(start, QUEUES_PER_SCAN);
             for queue in slice.into_iter().flatten() {
-                quota.work.observe(queue);
+                quota.work.observe(queue, &self.clients);
             }
         }
         *sum_bytes += slice_bytes;
@@ -520,6 +531,8 @@ impl Shard {
             let should_retry = if quota.is_reached {
                 let limit = quota.stall_limit();
                 let work = quota.work.finish_scan();
+                let has_stalled_link = quota.work.has_stalled_link();
+                quota.link_credit.review(*sum_bytes, has_stalled_link);
                 quota.credit.review(work, *sum_bytes, limit)
             } else {
                 was_reached

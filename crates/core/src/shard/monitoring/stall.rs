@@ -10,10 +10,8 @@ use std::collections::BTreeSet;
 use menzil_model::ConnectionId;
 
 use super::share::SharedCredit;
-use super::work::Work;
+use super::work::{STALL_REVIEWS, Work};
 
-/// A backlog has stalled after this many reviews, about three seconds, in which nothing has left it.
-const STALL_REVIEWS: u32 = 30;
 /// A turn ends when its holder has waited for credit during this many reviews.
 const WAIT_REVIEWS_MAX: u32 = 5;
 /// A turn ends after about a minute, which shows whether the consumers still depend on it.

@@ -176,6 +176,7 @@ impl Shard {
         };
         Some(PublishBlock {
             is_quota: block.is_quota,
+            protects_session: true,
             cause: block.cause,
             ..PublishBlock::new(block.reason, block.full_reason, exemption)
         })
@@ -197,6 +198,7 @@ impl Shard {
             return None;
         };
         Some(PublishBlock {
+            protects_session: true,
             is_slow_bridge: self.monitoring.blocks.blocked_count == 0
                 && self.monitoring.quota_block().is_none(),
             ..PublishBlock::new(bridge.reason.clone(), bridge.full_reason.clone(), exemption)

@@ -7,6 +7,10 @@ use menzil_model::{Map, QueueId};
 
 use super::backlog::{Measurement, is_polled};
 use crate::queue::Queue;
+use crate::shard::clients::Clients;
+
+/// A backlog has stalled after this many reviews, about three seconds, in which nothing has left it.
+pub(super) const STALL_REVIEWS: u32 = 30;
 
 /// What consumers have done between two reviews.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,6 +59,7 @@ struct Scan {
     meters: Map<QueueId, WorkMeter>,
     largest_bytes: u64,
     work: Work,
+    has_stalled_link: bool,
 }
 
 impl WorkQueues {
@@ -62,7 +67,12 @@ impl WorkQueues {
         self.last_scan.largest_bytes
     }
 
-    pub(super) fn observe(&mut self, queue: &Queue) {
+    /// Whether a shovel or a federation link has stopped acknowledging the messages of a work queue.
+    pub(super) fn has_stalled_link(&self) -> bool {
+        self.last_scan.has_stalled_link
+    }
+
+    pub(super) fn observe(&mut self, queue: &Queue, clients: &Clients) {
         let id = queue.definition.id;
         let measurement = &Measurement::of_queue(queue);
         let previous = self.last_scan.meters.get(&id).copied();
@@ -75,6 +85,8 @@ impl WorkQueues {
         let work = meter.update(measurement);
         self.scan.meters.insert(id, meter);
         self.scan.largest_bytes = self.scan.largest_bytes.max(bytes);
+        self.scan.has_stalled_link |=
+            work.unacknowledged_reviews >= STALL_REVIEWS && is_read_by_link(queue, clients);
         let total = &mut self.scan.work;
         total.freed_bytes += work.freed_bytes;
         total.unacknowledged_reviews = total
@@ -86,4 +98,12 @@ impl WorkQueues {
         self.last_scan = std::mem::take(&mut self.scan);
         self.last_scan.work
     }
+}
+
+fn is_read_by_link(queue: &Queue, clients: &Clients) -> bool {
+    queue
+        .consumers
+        .iter_all()
+        .filter_map(|listed| clients.consumers.get(&listed.consumer))
+        .any(|consumer| consumer.id_generator.is_some())
 }

@@ -190,6 +190,7 @@ impl Shard {
         // A publish that passes is throttled, which also delays the acknowledgements behind it.
         self.record_waiting_session(connection, block, false);
         self.try_exempt(connection, block, bytes)
+            || self.try_use_link_credit(connection, block, bytes.unwrap_or_default())
             || self.try_use_stall_credit(connection, block, bytes)
     }
 
@@ -273,7 +274,7 @@ impl Shard {
         let mut block = block?;
         self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
-        block.has_several_targets = targets.queues().len() > 1;
+        block.target_count = targets.queues().len() as u64;
         block.stops_copies = self.stops_copies(&block, targets.queues());
         Some(block)
     }

@@ -1,5 +1,6 @@
 //! Which publishes of consumers and workers pass a block, and how they are throttled.
 
+use menzil_core::forwarding::{self, Identify};
 use menzil_core::{Body, Pressure, PublishRef, Request, Stage};
 use menzil_model::{ConnectionId, Value};
 
@@ -291,4 +292,70 @@ fn a_worker_that_holds_no_delivery_can_publish_to_its_own_queue() {
     });
     assert!(world.shard.has_blocks());
     assert!(has_turn);
+}
+
+/// Returns a shard at its quota, in which `out` has a consumer that acknowledges nothing, and the
+/// first connection publishes as a link.
+fn world_with_stalled_consumer(is_link: bool) -> World {
+    let mut world = world_with(&["out", "in"], Pressure::default());
+    feed(&mut world, "out", 160);
+    world.shard.set_quota(Some(10 << 20));
+    world.connect(2);
+    world.open(key(2, 1));
+    world.qos(key(2, 1), 1);
+    let name = if is_link { forwarding::ARGUMENT } else { "x" };
+    let link = arguments(&[(name, Value::LongString(b"link"))]);
+    world.consume_with(key(2, 1), "out", "tag", link);
+    world.request(key(1, 1), Request::Identify(Identify::default()));
+    world
+}
+
+/// Returns how many messages the incoming link publishes in five seconds.
+fn feed_as_link(world: &mut World) -> usize {
+    let mut count = 0;
+    for _ in 0..50 {
+        review(world);
+        count += feed_until_held(world, "in");
+    }
+    count
+}
+
+#[test]
+fn a_link_adds_a_tenth_of_the_quota_while_an_outgoing_link_has_stalled() {
+    let mut world = world_with_stalled_consumer(true);
+    assert_eq!(feed_until_held(&mut world, "in"), 0);
+    // One further message can pass with a turn.
+    assert!((16..=17).contains(&feed_as_link(&mut world)));
+    assert!(!may_publish(&mut world, ConnectionId(9), "in"));
+
+    let purge = Request::QueuePurge {
+        queue: name("in"),
+        nowait: false,
+    };
+    world.request(key(1, 1), purge);
+    assert!((16..=17).contains(&feed_as_link(&mut world)));
+}
+
+#[test]
+fn a_link_gets_only_a_turn_beside_a_stalled_worker() {
+    let mut world = world_with_stalled_consumer(false);
+    assert!(feed_as_link(&mut world) <= 1);
+}
+
+#[test]
+fn a_restored_block_of_the_quota_keeps_its_excess() {
+    let mut world = world_with(&["flood"], Pressure::default());
+    feed(&mut world, "flood", 100);
+    world.shard.set_quota(Some(1));
+    review(&mut world);
+    feed(&mut world, "flood", 70);
+    review(&mut world);
+    let block = world.shard.quota_usage().unwrap().block.unwrap();
+    for (bytes_max, factor) in [(1, 4), (2, 1)] {
+        world.restart();
+        world.shard.set_quota(Some(bytes_max));
+        review(&mut world);
+        world.shard.restore_quota_block(block);
+        assert_eq!(charge_factor(&mut world, "flood"), factor);
+    }
 }

@@ -188,7 +188,7 @@ pub(super) fn mark_removed(catalog: &mut Catalog, members: Vec<Member>) -> Vec<S
     let mut names = Vec::new();
     for Member { peer, .. } in members {
         catalog.members.remove(node_key(peer.id));
-        catalog.short_disks.remove(node_key(peer.id));
+        catalog.member_disks.remove(node_key(peer.id));
         catalog
             .removed_members
             .set(node_key(peer.id), peer.name.clone());

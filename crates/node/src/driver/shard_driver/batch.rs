@@ -150,6 +150,18 @@ impl Batch<'_> {
         self.state.shard.try_pass_block(connection, block, bytes)
     }
 
+    /// See [`Shard::try_use_link_credit`].
+    pub(crate) fn try_use_link_credit(
+        &mut self,
+        connection: ConnectionId,
+        block: &PublishBlock,
+        bytes: u64,
+    ) -> bool {
+        self.state
+            .shard
+            .try_use_link_credit(connection, block, bytes)
+    }
+
     /// As [`Batch::publish`], on a link of AMQP 1.0.
     pub fn publish_amqp1(
         &mut self,

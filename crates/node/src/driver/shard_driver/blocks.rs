@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
     BacklogName, BacklogReview, BlockedBacklog, CollectionSize, IndirectCause, Pressure,
-    QUEUES_PER_SCAN, QuotaUsage, Shard, Survey, Weights,
+    QUEUES_PER_SCAN, QuotaBlock, QuotaUsage, Shard, Survey, Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -184,6 +184,11 @@ impl ShardDriver {
     /// See [`Shard::restore_block`].
     pub(crate) fn restore_block(&self, cause: IndirectCause) {
         self.change_blocks(|shard| shard.restore_block(cause));
+    }
+
+    /// See [`Shard::restore_quota_block`].
+    pub(crate) fn restore_quota_block(&self, block: QuotaBlock) {
+        self.change_blocks(|shard| shard.restore_quota_block(block));
     }
 
     /// See [`Shard::watch_large_collections`].

@@ -208,3 +208,22 @@ pub(crate) struct StoredBlock {
     pub(crate) was_trimmed: bool,
     pub(crate) is_joint: bool,
 }
+
+/// The stored form of a [`menzil_core::QuotaBlock`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredQuotaBlock {
+    pub(crate) bytes_max: u64,
+    pub(crate) start_bytes: u64,
+    pub(crate) has_link_debt: bool,
+}
+
+/// A member's disk at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberDisk {
+    /// The space that was left before the alarm.
+    pub(crate) headroom_bytes: u64,
+    /// The size of the member's live records and collections.
+    pub(crate) data_bytes: u64,
+    /// The headroom at which the member begins to throttle publishers.
+    pub(crate) margin_bytes: u64,
+}

@@ -163,6 +163,7 @@ impl CatalogDraft<'_> {
         self.catalog.ingest_rules.remove_prefix(name.as_bytes());
         self.catalog.silences.remove_prefix(name.as_bytes());
         self.catalog.blocked_backlogs.remove([name.as_bytes()]);
+        self.catalog.quota_blocks.remove([name.as_bytes()]);
         self.catalog
             .permissions
             .remove_where(|[_, vhost]| vhost == name);

@@ -48,6 +48,9 @@ struct BlockingPeriod {
 /// exceed the headroom. Call it when shards start, because most blocks are not stored.
 pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<ShardDriver>>) {
     let mut shards: Vec<_> = shards.into_iter().collect();
+    for shard in &shards {
+        stored_blocks::restore_quota(node, shard);
+    }
     shards.retain(|shard| apply_pressure(node, shard).is_near_limit());
     if shards.is_empty() {
         return;

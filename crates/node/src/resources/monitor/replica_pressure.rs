@@ -5,7 +5,6 @@
 //! as long as they are a majority. Memory is reported only once backlogs can be blocked for it,
 //! because most of it is usually taken by the node's own clients.
 
-use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::short_disks;
+use super::member_disks::{self, ABSENCE_MAX};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
@@ -29,9 +28,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 /// How long a change of the watermarks waits for the other nodes.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The last report of a node that is down applies for this time. Otherwise the backlog could grow
-/// during its restart until it cannot catch up.
-const ABSENCE_MAX: Duration = Duration::from_mins(15);
 
 #[derive(Serialize, Deserialize)]
 struct Report {
@@ -70,7 +66,7 @@ impl From<ReportedStage> for Stage {
     }
 }
 
-/// Passes the reported pressure of each of the shard's other replicas to `visit`.
+/// Passes the reported and the estimated pressure of each of the shard's other replicas to `visit`.
 fn visit_replicas(node: &Node, shard: &ShardDriver, mut visit: impl FnMut(NodeId, Pressure)) {
     let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
     else {
@@ -89,6 +85,11 @@ fn visit_replicas(node: &Node, shard: &ShardDriver, mut visit: impl FnMut(NodeId
             pressure.memory = Stage::Normal;
         }
         visit(*id, pressure);
+    }
+    let estimates = node.alarms.estimated_disks.lock();
+    for (&id, &disk) in estimates.iter().filter(|(id, _)| has_replica(**id)) {
+        let memory = Stage::Normal;
+        visit(id, Pressure { disk, memory });
     }
 }
 
@@ -165,13 +166,11 @@ pub(crate) async fn watch(node: Arc<Node>) {
     // Each report is a task that ends within its lifetime, so that a slow node delays no other.
     let mut sending = JoinSet::new();
     let mut reports_memory = false;
-    let mut recalled = BTreeSet::new();
     while let Some(_timer_guard) = node.wait_for_next_run(REPORT_INTERVAL).await {
         while sending.try_join_next().is_some() {}
         let waiters = std::mem::take(&mut *node.alarms.report_waiters.lock());
         let mut pressure = *node.alarms.pressure.lock();
         let live_nodes = cluster.view().live_nodes.clone();
-        short_disks::recall(&node, cluster.local_id(), &mut recalled);
         review_reports(&node, &live_nodes);
         reports_memory = match pressure.memory {
             Stage::Blocking { .. } => true,
@@ -197,14 +196,15 @@ pub(crate) async fn watch(node: Arc<Node>) {
 }
 
 /// Waits until the other nodes have applied this node's latest reading, or have had time for that.
-pub async fn wait_until_reported(node: &Node) {
+pub async fn wait_until_reported(node: &Arc<Node>) {
     if node.cluster.is_none() {
         return;
     }
     let (waiter, reported) = oneshot::channel();
     node.alarms.report_waiters.lock().push(waiter);
     // A node that is slow gets a later report.
-    tokio::time::timeout(CHANGE_WAIT_MAX, reported).await.ok();
+    let both = async { tokio::join!(reported, member_disks::update_entry(node)) };
+    tokio::time::timeout(CHANGE_WAIT_MAX, both).await.ok();
 }
 
 /// Returns whether the sender has entered another stage.
@@ -225,6 +225,7 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
 }
 
 /// Forgets old reports, and applies the strictest throttle that another node needs for its snapshots.
+/// The last report of a node that is down is kept, because it is more exact than an estimate.
 fn review_reports(node: &Node, live_nodes: &[NodeId]) {
     let mut reports = node.alarms.replica_pressure.lock();
     reports.retain(|id, replica| {

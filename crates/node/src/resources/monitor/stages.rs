@@ -29,6 +29,10 @@ impl Margins {
     pub(super) fn for_disk(limit: u64, segment_bytes: u64, volume_bytes: u64) -> Self {
         let with_segments = |count| limit.min(LIMIT_SHARE_BYTES_MAX) + count * segment_bytes;
         let throttling = (volume_bytes / 7 * 3).clamp(with_segments(2), with_segments(6));
+        Self::from_disk_margin(throttling)
+    }
+
+    pub(super) fn from_disk_margin(throttling: u64) -> Self {
         Self {
             blocking: throttling / 3 * 2,
             throttling,

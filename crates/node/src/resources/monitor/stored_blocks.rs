@@ -1,31 +1,45 @@
-//! Keeps in the catalog the blocked backlogs that a survey would not find, and blocks them again after
-//! a restart or a change of leader (ADR 0022).
+//! Keeps in the catalog the blocked backlogs that a survey would not find, and the size at which a
+//! quota's block began. Both are restored after a restart or a change of leader (ADR 0022).
 //!
-//! The entries are only hints. Without them, those backlogs are blocked once they have grown again.
+//! The entries are only hints. Without them, each start would let the backlogs grow once more.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use menzil_core::{IndirectCause, Stage, Weights};
+use menzil_core::{IndirectCause, QuotaBlock, QuotaUsage, Stage, Weights};
 use menzil_model::{Name, QueueId};
 
 use super::replica_pressure::apply_pressure;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
-use crate::metadata::catalog::StoredBlock;
+use crate::metadata::catalog::{StoredBlock, StoredQuotaBlock};
 use crate::metadata::changes::change_catalog;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a shard that has started waits to hear that a replica is short of disk space.
 const REPORT_WAIT: Duration = Duration::from_secs(15);
 const BLOCK_BYTES: u64 = 128;
+/// A quota's block is stored once the virtual host has grown by this much. Most end before that.
+const STORED_GROWTH_BYTES_MIN: u64 = 256 << 10;
 
-/// The blocks that a virtual host's entry should have.
-struct Update {
+/// The entry that a virtual host should have.
+struct Update<T> {
     vhost: Name,
-    blocks: Vec<StoredBlock>,
+    entry: Option<T>,
+}
+
+/// Blocks the thread.
+pub(super) fn restore_quota(node: &Node, shard: &ShardDriver) {
+    let stored = node.catalog.read().quota_blocks.get([&shard.name]).copied();
+    if let Some(stored) = stored {
+        shard.restore_quota_block(QuotaBlock {
+            bytes_max: stored.bytes_max,
+            start_bytes: stored.start_bytes,
+            has_link_debt: stored.has_link_debt,
+        });
+    }
 }
 
 /// Blocks a shard's stored backlogs if a disk is near its limit, but only once. Blocks the thread.
@@ -53,8 +67,7 @@ pub(super) fn restore(node: &Node, shard: &ShardDriver) {
 /// Keeps the catalog up to date until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     while let Some(timer_guard) = node.wait_for_next_run(CHECK_INTERVAL).await {
-        let has_entries = node.catalog.read().blocked_backlogs.iter().len() > 0;
-        if !has_entries && !node.alarms.is_throttling.load(Ordering::Relaxed) {
+        if !has_entries(&node) && !node.alarms.is_throttling.load(Ordering::Relaxed) {
             continue;
         }
         drop(timer_guard);
@@ -70,14 +83,25 @@ pub(crate) async fn watch(node: Arc<Node>) {
     }
 }
 
+fn has_entries(node: &Node) -> bool {
+    let catalog = node.catalog.read();
+    catalog.blocked_backlogs.iter().len() + catalog.quota_blocks.iter().len() > 0
+}
+
 /// Blocks the thread. After a failure, the next round tries again.
 fn store(node: &Node) {
-    let shards = node.shards.all();
-    let updates: Vec<_> = shards
-        .filter_map(|shard| find_update(node, &shard))
-        .collect();
-    let count: usize = updates.iter().map(|update| update.blocks.len() + 1).sum();
-    if updates.is_empty()
+    let mut backlogs = Vec::new();
+    let mut quotas = Vec::new();
+    for shard in node.shards.all() {
+        backlogs.extend(find_backlog_update(node, &shard));
+        quotas.extend(find_quota_update(node, &shard));
+    }
+    let block_count = backlogs
+        .iter()
+        .flat_map(|update| update.entry.iter().flatten())
+        .count();
+    let count = block_count + backlogs.len() + quotas.len();
+    if count == 0
         || !node.has_feature_level(feature_level::RELEASE_0_4)
         || !node.journal.make_room(count as u64 * BLOCK_BYTES)
     {
@@ -85,19 +109,51 @@ fn store(node: &Node) {
     }
     // No user makes this change, so the user name is empty.
     let _ = change_catalog(node, &Name::empty(), |draft| {
-        for Update { vhost, blocks } in updates {
+        for Update { vhost, entry } in backlogs {
             let section = &mut draft.catalog.blocked_backlogs;
-            if blocks.is_empty() || !draft.vhosts.contains(&vhost) {
-                section.remove([vhost]);
-            } else {
-                section.set([vhost], blocks);
-            }
+            match entry {
+                Some(blocks) if draft.vhosts.contains(&vhost) => section.set([vhost], blocks),
+                Some(_) | None => section.remove([vhost]),
+            };
+        }
+        for Update { vhost, entry } in quotas {
+            let section = &mut draft.catalog.quota_blocks;
+            match entry {
+                Some(block) if draft.vhosts.contains(&vhost) => section.set([vhost], block),
+                Some(_) | None => section.remove([vhost]),
+            };
         }
         Ok(())
     });
 }
 
-fn find_update(node: &Node, shard: &ShardDriver) -> Option<Update> {
+fn find_quota_update(node: &Node, shard: &ShardDriver) -> Option<Update<StoredQuotaBlock>> {
+    let stored = node.catalog.read().quota_blocks.get([&shard.name]).copied();
+    let entry = match shard.block_report().quota {
+        Some(QuotaUsage {
+            block: Some(block),
+            used_bytes,
+            ..
+        }) => {
+            // An earlier entry does no harm, because the lower of two sizes applies.
+            if used_bytes < block.start_bytes + STORED_GROWTH_BYTES_MIN {
+                return None;
+            }
+            Some(StoredQuotaBlock {
+                bytes_max: block.bytes_max,
+                start_bytes: block.start_bytes,
+                has_link_debt: block.has_link_debt,
+            })
+        }
+        Some(_) | None => None,
+    };
+    (entry != stored).then(|| Update {
+        vhost: shard.name.clone(),
+        entry,
+    })
+}
+
+fn find_backlog_update(node: &Node, shard: &ShardDriver) -> Option<Update<Vec<StoredBlock>>> {
     let catalog = node.catalog.read().clone();
     let stored = catalog.blocked_backlogs.get([&shard.name]);
     if stored.is_none() || shard.started_at.elapsed() >= REPORT_WAIT {
@@ -120,6 +176,6 @@ fn find_update(node: &Node, shard: &ShardDriver) -> Option<Update> {
     });
     Some(Update {
         vhost: shard.name.clone(),
-        blocks: blocks.collect(),
+        entry: (!causes.is_empty()).then(|| blocks.collect()),
     })
 }

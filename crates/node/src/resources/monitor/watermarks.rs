@@ -15,6 +15,7 @@ use menzil_base::log;
 use menzil_core::{Pressure, Stage};
 
 use super::backlogs::{BacklogMonitor, arriving_bytes};
+use super::member_disks::Absences;
 use super::pace::Pace;
 use super::replica_pressure;
 use super::snapshot_throttle::SnapshotThrottle;
@@ -31,7 +32,10 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
     refresh_total_memory(watermarks, node);
     let reading = take_reading(watermarks, node);
     *node.alarms.usage.lock() = reading.usage;
-    update_throttling(node, &reading);
+    // The blocks from before a start end only where they would have ended without it.
+    let was_disk_near = !std::mem::replace(&mut watermarks.has_reading, true)
+        && node.catalog.read().blocked_backlogs.iter().len() > 0;
+    update_throttling(node, &reading, was_disk_near);
     update_watermark_alarms(node, &reading);
 }
 
@@ -202,7 +206,7 @@ pub fn disk_headroom(node: &Node, shard: &ShardDriver) -> Option<DiskHeadroom> {
     })
 }
 
-fn update_throttling(node: &Node, reading: &Reading) {
+fn update_throttling(node: &Node, reading: &Reading, was_disk_near: bool) {
     let usage = &reading.usage;
     let previous = *node.alarms.pressure.lock();
     let memory = match usage.memory_used {
@@ -212,8 +216,13 @@ fn update_throttling(node: &Node, reading: &Reading) {
             .stage(usage.memory_limit.saturating_sub(used), previous.memory),
     };
     let disk_free = reading.is_disk_free_known.then_some(usage.disk_free);
+    let previous_disk = if was_disk_near {
+        Stage::Throttling
+    } else {
+        previous.disk
+    };
     let pressure = Pressure {
-        disk: disk_stage(node, disk_free, usage.disk_free_limit, previous.disk),
+        disk: disk_stage(node, disk_free, usage.disk_free_limit, previous_disk),
         memory,
     };
     *node.alarms.pressure.lock() = pressure;
@@ -350,6 +359,7 @@ pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
     let mut backlogs = BacklogMonitor::default();
     let mut throttle = SnapshotThrottle::default();
     let mut pace = Pace::default();
+    let mut absences = Absences::default();
     loop {
         let step_count = pace.begin_interval(node);
         for step in 1..=step_count {
@@ -367,6 +377,7 @@ pub(crate) fn check_until_stopped(node: &Node, stop: &Receiver<()>) {
                 replica_pressure::apply_to_all_shards(node);
             }
         }
+        absences.review(node);
         backlogs.check(node);
     }
 }
