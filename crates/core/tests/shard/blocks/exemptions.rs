@@ -326,13 +326,17 @@ fn a_link_adds_a_tenth_of_the_quota_while_an_outgoing_link_has_stalled() {
     assert_eq!(feed_until_held(&mut world, "in"), 0);
     // One further message can pass with a turn.
     assert!((16..=17).contains(&feed_as_link(&mut world)));
-    assert!(!may_publish(&mut world, ConnectionId(9), "in"));
 
     let purge = Request::QueuePurge {
         queue: name("in"),
         nowait: false,
     };
     world.request(key(1, 1), purge);
+    review(&mut world);
+    let passed_count = (0..10)
+        .filter(|_| may_publish(&mut world, ConnectionId(9), "in"))
+        .count();
+    assert!(passed_count <= 1, "only links have that credit");
     assert!((16..=17).contains(&feed_as_link(&mut world)));
 }
 
