@@ -46,7 +46,8 @@ impl PendingTotals {
 /// Whether a message of this size exceeds the queue's length limits.
 #[inline]
 pub(crate) fn exceeds_limit(queue: &Queue, pending: PendingTotals, message_bytes: u64) -> bool {
-    queue.would_exceed_length_limit(pending.count + 1, pending.bytes + message_bytes)
+    let bytes = queue.settings.bytes_to_admit(message_bytes);
+    queue.would_exceed_length_limit(pending.count + 1, pending.bytes + bytes)
 }
 
 /// Whether an MQTT session or shared subscription is full and cannot drop older messages.

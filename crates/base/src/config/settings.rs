@@ -341,6 +341,9 @@ declare_settings! {
     mqtt_session_messages_max: u64 = 100_000, Rule::Number(1, 1 << 32), Reloadable;
     /// Maximum size of a session's queued payloads, topics and properties.
     mqtt_session_bytes_max: Size = Size::mib(1024), Rule::Bytes(1, 1024 * GIB), Reloadable;
+    /// Whether `mqtt_session_bytes_max` counts only payloads, and admits the message that exceeds
+    /// it, as in mosquitto.
+    mqtt_session_counts_payloads: bool = false, Rule::Boolean;
     /// Action when a session is full: `drop-oldest`, `drop-newest`, or `disconnect`, which drops
     /// the newest message and closes the connection.
     mqtt_session_limit: SessionLimit = SessionLimit::DropOldest,

@@ -14,11 +14,11 @@ impl Queue {
 
     /// Returns the size that counts against the byte limit. For AMQP it is the body, as in
     /// RabbitMQ. For MQTT it is the whole message, whose topic and properties may be far larger
-    /// than its payload.
+    /// than its payload, unless the session counts as mosquitto does.
     #[inline]
     pub(crate) fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
         // Only MQTT sessions and shared subscriptions have this delivery order.
-        if matches!(self.order, DeliveryOrder::Session) {
+        if matches!(self.order, DeliveryOrder::Session) && !self.settings.counts_payloads {
             total_bytes
         } else {
             body_bytes

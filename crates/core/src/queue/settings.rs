@@ -126,6 +126,8 @@ pub(crate) struct Settings {
     pub(crate) length_max: Option<u64>,
     /// `x-max-length-bytes`: the maximum total body size of the ready messages.
     pub(crate) bytes_max: Option<u64>,
+    /// For an MQTT session: `bytes_max` counts only payloads, and admits the message that exceeds it.
+    pub(crate) counts_payloads: bool,
     /// `x-overflow`.
     pub(crate) overflow: Overflow,
     /// `x-message-ttl` in milliseconds.
@@ -171,6 +173,12 @@ impl Settings {
 
     pub(crate) fn limits_deliveries(&self) -> bool {
         self.delivery_rate.is_some() || self.unacked_max.is_some()
+    }
+
+    /// Returns the room that a message of `bytes` needs below `bytes_max`.
+    #[inline]
+    pub(crate) fn bytes_to_admit(&self, bytes: u64) -> u64 {
+        if self.counts_payloads { 1 } else { bytes }
     }
 
     /// Whether this count or size of ready entries exceeds a length limit.

@@ -259,6 +259,7 @@ pub(super) fn shard_settings(
             disabled_features: settings.disabled_features.clone(),
             publish_interceptors: publish_interceptors(&settings.message_stamps),
             reports_presence: settings.mqtt_presence,
+            sessions_count_payloads: settings.mqtt_session_counts_payloads,
             adds_sent_time: settings
                 .message_stamps
                 .iter()

@@ -326,6 +326,8 @@ def test_mosquittos_share_their_data_only_if_they_have_the_same_persistence_file
     with server("b.conf", "b.db") as again, server("c.conf", "old/a.db") as third:
         assert again.listeners["data"] == second.listeners["data"]
         assert third.listeners["data"] == f"{sh.folder}/db/menzil-old%2Fa.db"
+    with server("c.conf", "./old//new/../a.db") as respelt:
+        assert respelt.listeners["data"] == third.listeners["data"]
 
 
 def test_menzil_server_keeps_to_the_owner_of_a_data_directory_and_follows_a_reload(sh):

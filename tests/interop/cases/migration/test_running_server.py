@@ -177,6 +177,19 @@ def test_a_reload_changes_the_level_and_the_file_of_the_log(node, ports, tmp_pat
     assert level() == "info" and not is_admitted(server.mqtt_port)
 
 
+def test_max_queued_bytes_counts_payloads_and_admits_the_message_that_exceeds_it(node, ports):
+    server = node(f"{listener(ports[0], True)}max_queued_bytes 100\n", guest="true")
+    # Only the most recent offline sessions stay resident.
+    for number in range(600):
+        session = resume(server.mqtt_port, f"s{number}")
+        session.subscribe(("#", 1))
+        session.disconnect()
+    payloads = [bytes(33)] * 3 + [bytes(50_000), b"dropped"]
+    connect(server.mqtt_port).publish_all([("t" * 5000, payload) for payload in payloads])
+    assert [server.api().get(f"mqtt/sessions/%2F/s{number}")["queued"] for number in (0, 599)] == [4, 4]
+    assert resume(server.mqtt_port, "s0", present=True).payloads(4) == payloads[:4]
+
+
 def test_existing_sessions_get_the_reloaded_limits(node, ports):
     def conf(limit, more=""):
         return f"{listener(ports[0], True)}max_queued_messages {limit}\n{more}"

@@ -45,6 +45,7 @@ pub(in crate::config) fn translate(
     out.set_derived("mqtt_denied_before_5", "silent");
     out.set_derived("mqtt_acknowledges_denied", true);
     out.set_derived("mqtt_session_limit", "drop-newest");
+    out.set_derived("mqtt_session_counts_payloads", true);
 
     if !file.bridges.is_empty() {
         out.set_derived("mqtt_bridges", std::mem::take(&mut file.bridges));
@@ -78,14 +79,11 @@ pub(in crate::config) fn translate(
 }
 
 fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let queued_bytes = entries.get("max_queued_bytes").cloned();
     for (key, setting) in LIMITS {
         if let Some(entry) = entries.take(key) {
             out.set_number(setting, entry.parse_limit()?, &entry)?;
         }
     }
-
-    add_allowance_for_queued_topics(queued_bytes.as_ref(), out)?;
 
     let mut packet_bytes = u64::MAX;
     for (key, header_bytes) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
@@ -121,36 +119,6 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     Ok(())
 }
 
-/// Mosquitto counts only payloads towards `max_queued_bytes`, and Menzil counts whole messages. The
-/// allowance is for the topics of the messages that mosquitto could queue.
-fn add_allowance_for_queued_topics(
-    entry: Option<&Entry>,
-    out: &mut Translation,
-) -> Result<(), ConfigError> {
-    const DEFAULT_MESSAGES_MAX: u64 = 1000;
-    const TOPIC_BYTES: u64 = 256;
-    const ALLOWANCE_FACTOR_MAX: u64 = 15;
-    let Some(entry) = entry else {
-        return Ok(());
-    };
-    let bytes = entry.parse_limit()?;
-    let messages = out
-        .table
-        .get("mqtt_session_messages_max")
-        .and_then(toml::Value::as_integer);
-    let messages = messages
-        .map_or(DEFAULT_MESSAGES_MAX, i64::unsigned_abs)
-        .min(bytes);
-    let allowance = messages
-        .saturating_mul(TOPIC_BYTES)
-        .min(bytes.saturating_mul(ALLOWANCE_FACTOR_MAX));
-    out.set_number(
-        "mqtt_session_bytes_max",
-        bytes.saturating_add(allowance),
-        entry,
-    )
-}
-
 /// Reads a duration such as `14d`. The unit `m` is a month.
 /// This is mosquitto's own grammar, in which `1h30m` is an error.
 fn parse_seconds(entry: &Entry) -> Result<u64, ConfigError> {
@@ -184,15 +152,27 @@ pub fn mosquitto_persistence_file(path: &Path) -> Result<Option<String>, ConfigE
     let name = entry.map(|entry| entry.value.as_str());
     let has_persistence = [is_on, has_old_key].contains(&Some(true));
     // The data directory is beside an absolute path, so only its last part tells it from others.
-    let name = match name {
-        Some(name)
-            if name.starts_with('/') && file.global.get("persistence_location").is_none() =>
-        {
-            name.rsplit('/').next()
+    let name = name.unwrap_or("mosquitto.db");
+    let mut parts = normal_parts(name);
+    if name.starts_with('/') && file.global.get("persistence_location").is_none() {
+        parts.drain(..parts.len().saturating_sub(1));
+    }
+    Ok(has_persistence.then(|| parts.join("/")))
+}
+
+/// Returns the parts of a path, so that `a//b`, `./a/b` and `a/c/../b` are the same.
+fn normal_parts(path: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." if parts.last().is_some_and(|last| *last != "..") => {
+                parts.pop();
+            }
+            _ => parts.push(part),
         }
-        name => name.map(|name| name.trim_start_matches("./").trim_start_matches('/')),
-    };
-    Ok(has_persistence.then(|| name.unwrap_or("mosquitto.db").to_owned()))
+    }
+    parts
 }
 
 fn translate_storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {

@@ -667,7 +667,12 @@ fn numbers_and_sizes_are_read_as_in_the_originals() {
     assert_eq!(settings.mqtt_in_flight_max, 20);
     assert_eq!(settings.mqtt_keep_alive_max, 120);
     assert_eq!(settings.mqtt_sys_interval_seconds, 10);
-    assert_eq!(settings.mqtt_session_bytes_max.0, 160_000);
+    assert_eq!(settings.mqtt_session_bytes_max.0, 10_000);
+
+    let text = "listener 1884\nmax_connections unlimited\nmax_queued_messages -5\nmax_inflight_messages +7";
+    let (settings, _) = load(&[("mosquitto.conf", text)], "").unwrap();
+    assert_eq!(settings.mqtt_session_messages_max, 1 << 32);
+    assert_eq!(settings.mqtt_in_flight_max, 7);
 
     let load_size = |size: &str| {
         let text = format!(

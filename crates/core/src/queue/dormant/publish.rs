@@ -10,11 +10,20 @@ use crate::mqtt::DeliveryFlags;
 use crate::queue::{DeliveryOrder, QueueItem, mqtt_session_sequence};
 
 impl DormantSession {
+    /// Returns the size that counts against the session's byte limit.
+    pub(crate) fn size_for_limit(&self) -> u64 {
+        let backlog = self.backlog();
+        if self.settings.counts_payloads {
+            backlog.body_bytes
+        } else {
+            backlog.total_bytes
+        }
+    }
+
     /// Whether `count` more entries with a total of `bytes` would exceed a limit of the session.
     pub(crate) fn would_exceed_length_limit(&self, count: u64, bytes: u64) -> bool {
-        let backlog = self.backlog();
         self.settings
-            .exceeds_length_limit(backlog.count + count, backlog.total_bytes + bytes)
+            .exceeds_length_limit(self.backlog().count + count, self.size_for_limit() + bytes)
     }
 
     /// Returns the next entry, for a message of `bytes` that is written to the journal. Returns

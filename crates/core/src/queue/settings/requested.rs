@@ -85,6 +85,7 @@ impl RequestedSettings {
             stream: None,
             length_max: self.length_max,
             bytes_max: self.bytes_max,
+            counts_payloads: false,
             overflow: self.overflow.unwrap_or_default(),
             message_ttl: self.message_ttl,
             expires: self.expires,

@@ -188,7 +188,7 @@ impl Measurement {
             is_at_limit: backlog.count > 0
                 && session.settings.exceeds_length_limit(
                     slightly_above(backlog.count, backlog.count),
-                    slightly_above(backlog.total_bytes, backlog.count),
+                    slightly_above(session.size_for_limit(), backlog.count),
                 ),
         }
     }

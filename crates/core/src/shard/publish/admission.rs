@@ -363,7 +363,11 @@ impl AdmissionChecker<'_> {
                     Some(queue.message_size_for_limit(&publish.message))
                 }
                 Some(StoredQueue::Offline(session)) => {
-                    let size = publish.message.total_bytes();
+                    let size = if session.settings.counts_payloads {
+                        publish.message.body_bytes()
+                    } else {
+                        publish.message.total_bytes()
+                    };
                     (pending.is_transaction || session.would_exceed_length_limit(1, size))
                         .then_some(size)
                 }

@@ -19,8 +19,8 @@ use crate::mqtt::{
     Options, RetainedDeliveryCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
 };
 use crate::queue::{Overflow, Queue, QueueItem, Settings};
-use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
+use crate::shard::{Shard, ShardRules};
 use crate::topology::Topology;
 
 impl Shard {
@@ -163,10 +163,9 @@ impl Shard {
             auto_delete: false,
             arguments: Table::empty(),
         };
-        let settings = self
-            .sessions
-            .queue_settings
-            .get_or_insert_with(|| Arc::new(self.settings.sessions.queue_settings()));
+        let settings = self.sessions.queue_settings.get_or_insert_with(|| {
+            Arc::new(self.settings.sessions.queue_settings(&self.settings.rules))
+        });
         let queue = Queue::for_mqtt_session(
             definition,
             Arc::clone(settings),
@@ -181,10 +180,11 @@ impl Shard {
 
 impl SessionSettings {
     /// Returns the settings of a session's queue.
-    pub(super) fn queue_settings(&self) -> Settings {
+    pub(super) fn queue_settings(&self, rules: &ShardRules) -> Settings {
         Settings {
             length_max: Some(self.messages_max),
             bytes_max: Some(self.bytes_max),
+            counts_payloads: rules.sessions_count_payloads,
             overflow: match self.limit {
                 SessionLimit::DropOldest => Overflow::DropHead,
                 SessionLimit::DropNewest | SessionLimit::Disconnect => Overflow::RejectPublish,

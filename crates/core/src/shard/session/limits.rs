@@ -30,7 +30,7 @@ pub(crate) struct SessionSize {
 impl Shard {
     /// Gives one session the usual limits, raised to `floor` where they are lower. `None` removes them.
     pub(crate) fn set_limits_of_session(&mut self, id: QueueId, floor: Option<SessionSize>) {
-        let mut settings = self.settings.sessions.queue_settings();
+        let mut settings = self.settings.sessions.queue_settings(&self.settings.rules);
         settings.length_max = floor.and_then(|floor| Some(settings.length_max?.max(floor.count)));
         settings.bytes_max = floor.and_then(|floor| Some(settings.bytes_max?.max(floor.bytes)));
         let is_changed = self.queues.by_id.inspect(id, |session| {
@@ -58,7 +58,7 @@ impl Shard {
         settings.messages_max = limits.messages_max;
         settings.bytes_max = limits.bytes_max;
 
-        let queue_settings = Arc::new(settings.queue_settings());
+        let queue_settings = Arc::new(settings.queue_settings(&self.settings.rules));
         self.queues.by_id.set_session_settings(&queue_settings);
         self.sessions.queue_settings = Some(queue_settings);
         for id in self.queues.by_id.non_dormant_ids() {

@@ -33,6 +33,9 @@ pub struct ShardRules {
     pub adds_sent_time: bool,
     /// Whether the arrivals and departures of MQTT clients are recorded for the I/O driver.
     pub reports_presence: bool,
+    /// Whether the byte limit of an MQTT session counts as mosquitto's does.
+    #[doc(hidden)]
+    pub sessions_count_payloads: bool,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
     /// The maximum number of messages in a transaction. It is limited because a commit cannot be

@@ -99,20 +99,25 @@ fn set_log_file(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError>
     out.set("log_file", path, entry)
 }
 
-/// Mosquitto reads the digits at the start of a value, and ignores the rest.
+/// Mosquitto reads the digits at the start of a value, and ignores the rest. Without digits, the value is 0.
 fn cut_after_number(entry: &mut Entry, out: &mut Translation) {
     let word = entry.first_word();
-    let rest = word.strip_prefix('-').unwrap_or(word);
+    let rest = word.strip_prefix(['-', '+']).unwrap_or(word);
     let suffix = rest.trim_start_matches(|character: char| character.is_ascii_digit());
-    if suffix.is_empty() || suffix == rest {
+    let is_port = matches!(entry.key.as_str(), "listener" | "port");
+    let number = match word.strip_suffix(suffix).unwrap_or(word) {
+        _ if suffix == rest && is_port => return,
+        _ if suffix == rest => "0",
+        // Every negative limit means that there is none.
+        number if number.starts_with('-') && !is_port => "-1",
+        number => number,
+    };
+    if number == word {
         return;
     }
-    let number = word.strip_suffix(suffix).unwrap_or(word).to_owned();
-    entry.value = entry.value.replacen(word, &number, 1);
-    out.add_notice(
-        entry,
-        format!("is read as {number}, as in mosquitto: remove the text after the number"),
-    );
+    let notice = format!("is read as {number}, as in mosquitto: write only that number");
+    entry.value = entry.value.replacen(word, number, 1);
+    out.add_notice(entry, notice);
 }
 
 impl File {

@@ -212,6 +212,7 @@ impl Predictor<'_, '_> {
             // `check_capacity` covers these.
             length_max: _,
             bytes_max: _,
+            counts_payloads: _,
             overflow: _,
             delayed_retry: _,
             // `predict_for_queue` covers these.
