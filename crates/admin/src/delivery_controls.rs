@@ -2,12 +2,13 @@
 
 use menzil_core::{DeliveryControl, QueueView};
 
-/// Returns the name of a control in the API. For a limit, it is also the policy key.
+/// Returns the name of a control in the API. For the two limits of a policy, it is also their key.
 pub(crate) fn control_name(control: DeliveryControl) -> &'static str {
     match control {
         DeliveryControl::Pause => "pause",
         DeliveryControl::Rate => "delivery-rate",
         DeliveryControl::MaxUnacked => "max-unacked",
+        DeliveryControl::WaitingRetries => "waiting-retries",
     }
 }
 

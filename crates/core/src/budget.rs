@@ -1,5 +1,5 @@
-//! The CPU budget: how much work a shard may spend on decompression, filters, patterns and stream
-//! readers each time its lock is held (ADR 0034).
+//! The CPU budget: how much work a shard may spend on decompression, filters, patterns, broadcasts
+//! and stream readers each time its lock is held (ADR 0034).
 //!
 //! [`crate::Shard::finish`] resets the budget at the end of each batch of commands. Its unit is the
 //! step: one or two nanoseconds of CPU time, such as decompressing one byte or matching one byte
@@ -14,6 +14,10 @@ const END_BATCH_STEPS: u64 = 2 * BUDGET_STEPS;
 /// The hard limit on the steps in one batch of commands. No single command may exceed it.
 const STEPS_MAX: u64 = 8 * BUDGET_STEPS;
 
+/// A message with at most this many recipients costs no steps, so that its batch is not cut short.
+const FREE_RECIPIENTS_MAX: usize = 1000;
+const RECIPIENT_STEPS: u64 = 64;
+
 /// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.
 #[derive(Debug, Default)]
 pub(crate) struct CpuBudget {
@@ -23,6 +27,15 @@ pub(crate) struct CpuBudget {
 impl CpuBudget {
     pub(crate) fn spend(&mut self, steps: u64) {
         self.spent = self.spent.saturating_add(steps);
+    }
+
+    /// Counts a broadcast. That can end the batch, but leaves a command its own limit.
+    #[inline]
+    pub(crate) fn spend_on_recipients(&mut self, count: usize) {
+        if count > FREE_RECIPIENTS_MAX {
+            let steps_max = END_BATCH_STEPS.saturating_sub(self.spent);
+            self.spend(steps_max.min(count as u64 * RECIPIENT_STEPS));
+        }
     }
 
     /// Whether the CPU budget is used up, so that work that can wait must be postponed.

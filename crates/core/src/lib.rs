@@ -81,9 +81,9 @@ pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
-    BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, CollectionSize,
-    IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaBlock, QuotaUsage, Resource,
-    Stage, Survey, Weights,
+    AbandonedSessions, BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog,
+    CollectionSize, IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaBlock,
+    QuotaUsage, Resource, Stage, Survey, Weights,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

@@ -1,6 +1,8 @@
 //! Names the backlogs and the quota that block publishers in a virtual host.
 
-use menzil_core::{BacklogKind, BacklogName, BlockedBacklog, QuotaUsage, Resource};
+use menzil_core::{
+    AbandonedSessions, BacklogKind, BacklogName, BlockedBacklog, QuotaUsage, Resource,
+};
 use menzil_model::{Name, text_of};
 use menzil_node::metadata::catalog::Limits;
 use menzil_node::resources::monitor::fullest_follower;
@@ -21,6 +23,9 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
             add_control(&mut finding, host, backlog);
         }
         report.add(host.audience(), finding);
+    }
+    if let Some(sessions) = blocks.abandoned_sessions {
+        report.add(host.audience(), session_finding(&host.shard.name, sessions));
     }
     for blocked in &blocks.largest {
         let mut finding = backlog_finding(blocked, blocks.blocked_count);
@@ -93,6 +98,27 @@ fn quota_finding(vhost: &Name, quota: &QuotaUsage) -> Finding {
         vhost_option(vhost)
     );
     Finding::new(kind, Limits::BYTES, text, fix).serious_if(quota.is_reached)
+}
+
+fn session_finding(vhost: &Name, sessions: AbandonedSessions) -> Finding {
+    let resource = match sessions.resource {
+        Some(Resource::Disk) => "the remaining disk space",
+        Some(Resource::Memory) => "the remaining memory",
+        None => "space beyond `max-bytes`",
+    };
+    let text = format!(
+        "Clients have created and left {}, which take about {} of {resource}. Their users can \
+         resume sessions, but create no more durable ones.",
+        format_count(sessions.count, "MQTT session"),
+        format_size(sessions.bytes)
+    );
+    let fix = format!(
+        "`menzil ctl list_mqtt_sessions{}` shows the sessions. Give their clients fixed identifiers \
+         or clean sessions, and delete the unused sessions, which deletes their messages. \
+         `mqtt_session_expiry_max` makes future ones expire.",
+        vhost_option(vhost)
+    );
+    Finding::new(Kind::PublishersBlocked, "new MQTT sessions", text, fix).serious_if(true)
 }
 
 fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
@@ -169,8 +195,9 @@ fn how_to_reduce(kind: BacklogKind) -> &'static str {
     match kind {
         BacklogKind::Queue | BacklogKind::SharedSubscription => {
             "Check that its consumers acknowledge, and that no pause or limit holds back its \
-             deliveries. Start more consumers, or purge it, which deletes its messages. Any \
-             deduplication keys stay until they expire or the queue is deleted."
+             deliveries. Start more consumers, or purge it, which deletes its ready messages. \
+             Messages that wait for a retry stay until they are due, and deduplication keys until \
+             they expire. Deleting the queue removes both."
         }
         BacklogKind::Stream => {
             "Set `max-length-bytes` or `max-age` in a policy, which deletes its oldest messages."

@@ -15,7 +15,7 @@ mod thresholds;
 use std::cmp::Reverse;
 use std::time::Instant;
 
-use menzil_core::{QueueCounters, QueueView, VIEW_PAGE_SLOTS};
+use menzil_core::{DeliveryControl, QueueCounters, QueueView, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name, QueueId, Set};
 use menzil_node::driver::shard_driver::ShardDriver;
 
@@ -52,6 +52,8 @@ pub(super) struct QueueCheck {
     /// The queues of this examination that have dead-lettered messages.
     dead_letter_sources: Vec<QueueView>,
     paused: Vec<QueueView>,
+    /// The queues that deliver no new messages because of their waiting retries.
+    retrying: Vec<QueueView>,
     /// The queues whose waiting dead letters have lost their exchange.
     without_exchange: Vec<QueueView>,
     old_messages: old_messages::OldMessageCheck,
@@ -110,6 +112,7 @@ impl QueueCheck {
         self.thresholds.begin(now_ms);
         self.suspects = Vec::new();
         self.paused = Vec::new();
+        self.retrying = Vec::new();
         self.without_exchange = Vec::new();
         self.dead_letter_sources = Vec::new();
     }
@@ -160,7 +163,11 @@ impl QueueCheck {
         queue: &QueueView,
         now: u64,
     ) -> bool {
-        let is_held = queue.is_paused || queue.waiting_dead_letters > 0;
+        let is_retrying = queue.limited_by == Some(DeliveryControl::WaitingRetries);
+        let is_held = queue.is_paused || is_retrying || queue.waiting_dead_letters > 0;
+        if is_retrying {
+            self.retrying.push(queue.clone());
+        }
         if queue.is_paused {
             self.paused.push(queue.clone());
         }
@@ -222,6 +229,14 @@ impl QueueCheck {
                 host.audience(),
                 queue.definition.name.as_bytes(),
                 || Some(controls::pause_finding(host, &queue)),
+            );
+        }
+        for queue in std::mem::take(&mut self.retrying) {
+            report.add_lazily(
+                Kind::SuspendedConsumer,
+                host.audience(),
+                queue.definition.name.as_bytes(),
+                || controls::retry_finding(host, &queue),
             );
         }
         for queue in std::mem::take(&mut self.without_exchange) {

@@ -1,4 +1,5 @@
-//! The *delivery controls* of a queue: a pause, `delivery-rate` and `max-unacked`.
+//! The *delivery controls* of a queue: a pause, `delivery-rate`, `max-unacked`, and the node's limit on
+//! waiting retries.
 //!
 //! Invariant: whatever takes an entry for a client checks [`Queue::allows_delivery`] before, and
 //! calls [`Queue::charge_delivery_rate`] after. The fast paths skip a queue that has a control.
@@ -20,12 +21,16 @@ pub enum DeliveryControl {
     Rate,
     /// `max-unacked`.
     MaxUnacked,
+    /// Memory is short, and too many of the queue's messages wait for a delayed retry.
+    WaitingRetries,
 }
 
 /// The state of a queue that has at least one control.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryControls {
     is_paused: bool,
+    /// Whether only messages that were delivered before may be delivered.
+    withholds_new: bool,
     schedule: Option<DeliverySchedule>,
     /// The unacknowledged entries of a shared subscription that are assigned to offline members.
     offline_assignment_count: u64,
@@ -62,6 +67,31 @@ impl Queue {
         self.drop_unused_controls();
     }
 
+    fn withholds_new(&self) -> bool {
+        self.controls
+            .as_ref()
+            .is_some_and(|controls| controls.withholds_new)
+    }
+
+    /// Returns whether that is a change.
+    pub(crate) fn set_withholds_new(&mut self, withholds_new: bool) -> bool {
+        if self.withholds_new() == withholds_new {
+            return false;
+        }
+        self.controls.get_or_insert_default().withholds_new = withholds_new;
+        self.drop_unused_controls();
+        true
+    }
+
+    /// Returns how many deliveries are certain to add no waiting retries beyond the limit.
+    fn allowed_by_retries(&self) -> u64 {
+        if !self.withholds_new() {
+            return u64::MAX;
+        }
+        let head = self.index.head();
+        head.is_some_and(|item| item.acquired_count > 0).into()
+    }
+
     /// Adapts the controls to changed settings.
     pub(crate) fn update_controls(&mut self, now: u64) {
         let controls = self.controls.get_or_insert_default();
@@ -73,7 +103,7 @@ impl Queue {
     }
 
     fn drop_unused_controls(&mut self) {
-        if !self.is_paused() && !self.settings.limits_deliveries() {
+        if !self.is_paused() && !self.withholds_new() && !self.settings.limits_deliveries() {
             self.controls = None;
         }
     }
@@ -92,7 +122,9 @@ impl Queue {
         let by_rate = self
             .schedule()
             .map_or(u64::MAX, |schedule| schedule.waits_until.is_none().into());
-        by_rate.min(self.remaining_unacked())
+        by_rate
+            .min(self.remaining_unacked())
+            .min(self.allowed_by_retries())
     }
 
     /// Excludes entries of offline members from `max-unacked`. Returns whether that made room.
@@ -148,6 +180,9 @@ impl Queue {
         }
         if self.remaining_unacked() == 0 {
             return Some(DeliveryControl::MaxUnacked);
+        }
+        if self.allowed_by_retries() == 0 {
+            return Some(DeliveryControl::WaitingRetries);
         }
         let schedule = self.schedule()?;
         let is_waiting = schedule.waits_until.is_some() || self.index.is_reading_from_disk();

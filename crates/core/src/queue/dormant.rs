@@ -78,6 +78,14 @@ impl DormantSession {
             .map_or(0, |entries| entries.redelivered_count.into())
     }
 
+    /// Returns the size of the will, if the client has left.
+    pub(crate) fn delayed_will_bytes(&self) -> u64 {
+        match &self.will {
+            Some(will) if !self.is_connected() => will.message.total_bytes(),
+            Some(_) | None => 0,
+        }
+    }
+
     pub(crate) fn is_connected(&self) -> bool {
         matches!(self.client, Client::Connected(_))
     }

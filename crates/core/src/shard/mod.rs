@@ -84,9 +84,9 @@ pub use monitoring::PublishBlock;
 pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use monitoring::view::{ChannelView, ConsumerView, QueueView};
 pub use monitoring::{
-    BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog, CollectionSize,
-    IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaBlock, QuotaUsage, Resource,
-    Stage, Survey, Weights,
+    AbandonedSessions, BacklogKind, BacklogName, BacklogReview, BlockReason, BlockedBacklog,
+    CollectionSize, IndirectCause, PerResource, Pressure, QUEUE_MEMORY_BYTES, QuotaBlock,
+    QuotaUsage, Resource, Stage, Survey, Weights,
 };
 pub use monitoring::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,

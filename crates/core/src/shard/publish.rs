@@ -413,6 +413,7 @@ impl Shard {
         }
 
         let entries = &admission.entries;
+        self.budget.spend_on_recipients(entries.len());
         for entry in entries {
             self.queues.schedule_queue_of_new_entry(cx.now, entry);
         }

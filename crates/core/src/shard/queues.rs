@@ -85,6 +85,8 @@ pub(crate) struct Queues {
     /// The next deadline of each queue that has one, in order of time.
     pub(crate) timers: BTreeSet<(u64, QueueId)>,
     pub(crate) over_limit: OverLimitQueues,
+    /// The queues that have had many waiting retries since they were last measured.
+    pub(crate) retrying: BTreeSet<QueueId>,
     /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
     /// acknowledged, by the member's session and its entry.
     pub(crate) removed_deliveries: BTreeMap<(QueueId, Sequence), QueueId>,
@@ -121,6 +123,7 @@ impl Queues {
             grown_queues: Vec::new(),
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
+            retrying: BTreeSet::new(),
             over_limit: OverLimitQueues::default(),
             removed_deliveries: BTreeMap::new(),
             counters: Counters::default(),

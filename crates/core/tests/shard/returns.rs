@@ -303,3 +303,33 @@ fn an_entry_awaiting_retry_survives_a_purge_but_not_a_queue_deletion() {
     assert_eq!(world.shard.summary().messages, 0);
     assert!(world.log.references.iter().all(|needed| *needed == 0));
 }
+
+#[test]
+fn a_queue_with_too_many_waiting_retries_delivers_only_those() {
+    let limit_retries = |world: &mut World| {
+        let mut effects = Vec::new();
+        world
+            .shard
+            .limit_retries(world.now, 120, &mut world.log, &mut effects);
+        world.shard.finish(&mut world.log);
+    };
+    let mut world = World::new();
+    world.declare_counting("work", &delayed(b"all", 50, 50));
+    world.publish_each("work", &["x"; 200]);
+    for _ in 0..150 {
+        world.fail("work");
+    }
+    assert!(world.shard.count_waiting_retries().eq([150]));
+    limit_retries(&mut world);
+    assert_eq!(world.take_counted("work"), None);
+
+    world.tick(50);
+    for _ in 0..150 {
+        let retry = world.take_counted("work").unwrap();
+        world.ack(key(1, 1), retry.tag);
+    }
+    assert_eq!(world.take_counted("work"), None);
+    limit_retries(&mut world);
+    assert_eq!(world.drain("work").len(), 50);
+    assert_eq!(world.shard.count_waiting_retries().count(), 0);
+}

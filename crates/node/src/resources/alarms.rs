@@ -116,6 +116,8 @@ pub struct Alarms {
     pub(crate) is_memory_near_limit: AtomicBool,
     /// The unacknowledged deliveries that all clients may hold together; 0 means unlimited.
     pub(crate) unacked_max: AtomicU64,
+    /// Whether some queues may be withholding new messages because of their waiting retries.
+    pub(crate) limits_retries: AtomicBool,
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
@@ -172,6 +174,7 @@ impl Alarms {
             is_near_limit: AtomicBool::new(false),
             is_memory_near_limit: AtomicBool::new(false),
             unacked_max: AtomicU64::new(0),
+            limits_retries: AtomicBool::new(false),
             has_throttled: AtomicBool::new(false),
             held_bytes: AtomicU64::new(0),
             checkpoint_bytes: AtomicU64::new(0),

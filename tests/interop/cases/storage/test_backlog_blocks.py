@@ -343,6 +343,34 @@ def test_a_will_for_a_blocked_queue_is_refused_before_the_alarm(node):
     assert is_accepted("other") and is_accepted("gone", size=7) and node.watermarks()["alarms"] == []
 
 
+@pytest.mark.parametrize("limit", ["disk", "max-bytes"])
+def test_abandoned_sessions_stop_only_the_new_durable_sessions_of_their_user(node, limit):
+    api = node.api()
+    api.put("users/ada", {"password": "pw", "tags": ""})
+    api.put("permissions/%2F/ada", dict.fromkeys(("configure", "write", "read"), ".*"))
+    leave_headroom(node, 128, 40)
+    if limit == "max-bytes":
+        api.put("vhost-limits/%2F/max-bytes", {"value": 200_000})
+    hour = (3600).to_bytes(4, "big")
+
+    def is_accepted(client_id, expiry=hour, **login):
+        client = rawmqtt.Client(node.host, node.mqtt_port, 5, None)
+        will = ("gone", bytes(20_000), 1, False, b"\x18" + hour)
+        client.send_connect(client_id, clean=False, will=will, properties=b"\x11" + expiry, **login)
+        with contextlib.closing(client.sock):
+            reason = client.connack().reason
+        until(lambda: not any(one["connected"] for one in api.get("mqtt/sessions")), "the departure")
+        return reason == 0
+
+    assert not all(is_accepted(f"device{number}") for number in range(1000))
+    assert is_accepted("device0") and is_accepted("brief", bytes(4)) and is_accepted("new", user="ada", password="pw")
+    assert node.watermarks()["alarms"] == []
+    until(lambda: [one for one in findings(node, "publishers_blocked") if "created and left" in one["text"]])
+    for session in api.get("mqtt/sessions"):
+        api.delete(f"mqtt/sessions/%2F/{session['client_id']}")
+    assert is_accepted("another")
+
+
 def test_only_the_client_of_a_blocked_session_may_bring_a_large_will_for_it(node):
     backend = node.mqtt("backend", clean=False)
     backend.subscribe(("dev/#", 1))

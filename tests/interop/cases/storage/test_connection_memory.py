@@ -3,11 +3,12 @@
 import contextlib
 import select
 import socket
+import threading
 
 import rawamqp
 from cluster import Cluster
 from conftest import ready_count, settled_publish
-from support.backlogs import PERSISTENT, assert_arrive, body, deliveries
+from support.backlogs import PERSISTENT, assert_arrive, body, deliveries, fill
 from support.cluster_traffic import move
 from support.polling import until
 from watched import Watched
@@ -48,3 +49,26 @@ def test_blocked_publishers_raise_no_alarm_on_their_entry_node():
                 unsent[sock] = data[sock.send(data):]
         until(lambda: "has reached max-bytes" in leader.log, "the block")
         assert not any("alarm raised" in node.log for node in cluster)
+
+
+def test_a_worker_that_returns_every_message_raises_no_alarm(tmp_path):
+    count = 800_000
+    with contextlib.closing(Watched(tmp_path / "data", ["memory_high_watermark=128MiB"])) as node:
+        node.start()
+        conn = node.amqp()
+        retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 3_600_000}
+        conn.call(1, "queue.declare", queue="q", durable=True, arguments=retries)
+        fill(conn, "q", count, 8, PERSISTENT)
+        conn.call(1, "basic.qos", prefetch_count=100)
+        conn.send(1, "basic.consume", queue="q", nowait=True)
+
+        def return_all():
+            with contextlib.suppress(rawamqp.Timeout, OSError, EOFError, rawamqp.Closed):
+                for _ in range(count // 100):
+                    list(deliveries(conn, 100))
+                    conn.send(1, "basic.nack", delivery_tag=0, multiple=True, requeue=True)
+
+        threading.Thread(target=return_all, daemon=True).start()
+        until(lambda: node.api().get("queues/%2F/q").get("limited_by") == "waiting-retries", "the limit")
+        until(lambda: "wait for a retry" in str(node.api().get("doctor")["findings"]), "the finding")
+        assert "alarm raised" not in node.logged()

@@ -1,4 +1,4 @@
-//! Explains the backlogs that a pause, `delivery-rate` or `max-unacked` causes.
+//! Explains the backlogs that a delivery control causes.
 
 use menzil_core::{DeliveryControl, QueueView};
 
@@ -21,6 +21,16 @@ pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<E
             return Some(Explanation {
                 cause: "It is paused".to_owned(),
                 remedy: resume_advice(host, queue),
+            });
+        }
+        DeliveryControl::WaitingRetries => {
+            return Some(Explanation {
+                cause: "Memory is short and many of its messages wait for a retry, so it delivers \
+                        only those"
+                    .to_owned(),
+                remedy: "Find out why its consumers return the messages. It delivers the others \
+                         once the retries succeed"
+                    .to_owned(),
             });
         }
         DeliveryControl::Rate => queue.delivery_rate()?.to_string(),
@@ -48,6 +58,18 @@ pub(super) fn pause_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
     sentences.extend(pause_warnings(queue));
     let fix = format!("{}.", resume_advice(host, queue));
     Finding::for_queue(Kind::QueuePaused, name, sentences.join(" "), fix)
+}
+
+pub(super) fn retry_finding(host: &Host<'_>, queue: &QueueView) -> Option<Finding> {
+    let Explanation { cause, remedy } = explain(host, queue)?;
+    let name = &queue.definition.name;
+    let text = format!(
+        "Queue {} has {} that its consumers do not get. {cause}.",
+        quoted(name),
+        format_count(queue.ready, "ready message"),
+    );
+    let fix = format!("{remedy}.");
+    Some(Finding::for_queue(Kind::SuspendedConsumer, name, text, fix))
 }
 
 fn resume_advice(host: &Host<'_>, queue: &QueueView) -> String {

@@ -43,7 +43,7 @@ pub(crate) struct Queue {
     delivery_rate: Option<String>,
     /// The `max-unacked` limit in force.
     max_unacked: Option<u64>,
-    /// The control that keeps ready messages waiting: `pause`, `delivery-rate` or `max-unacked`.
+    /// The control that keeps ready messages waiting: `pause`, `delivery-rate`, `max-unacked` or `waiting-retries`.
     limited_by: Option<String>,
     /// What removes or refuses messages during a pause. Lists of queues omit this field.
     pause_warnings: Option<Vec<String>>,

@@ -11,6 +11,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, Properties, QueueId, Sequence, Table, Value};
 
+use super::retry_memory::RETRY_COUNT_MIN;
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{Delivery, Settlement};
 use crate::headers::{DeadLetterReason, death};
@@ -273,6 +274,9 @@ impl Queues {
         };
         if item.durable {
             self.settle_batch.add_requeued_entry(id, returned);
+        }
+        if ready_at.is_some() && queue.index.delayed_count() >= RETRY_COUNT_MIN {
+            self.retrying.insert(id);
         }
         queue.apply_requeue(&returned)
     }

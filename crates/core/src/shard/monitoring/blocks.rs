@@ -15,6 +15,7 @@ use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Group, Measurement, QU
 use super::collection::CollectionShare;
 use super::excess::{Excess, Exemption};
 use super::growth::{Growth, IGNORED_GROWTH_BYTES};
+use super::new_sessions::NewSessions;
 use super::offline::{Members, OfflineSessions, TRACKED_SESSIONS_MAX};
 use super::pinned::Pinned;
 use super::pressure::{Pressure, Resource, Stage, Weights};
@@ -50,6 +51,7 @@ pub(super) struct Blocks {
     pub(super) known: Weights,
     pub(super) tracked: BTreeMap<BacklogId, TrackedBacklog>,
     pub(super) offline: OfflineSessions,
+    pub(super) new_sessions: NewSessions,
     pub(super) blocked_count: usize,
     pub(super) quota: Option<(Quota, BlockReason)>,
     /// The size of the local database file that stores the shard's collections.

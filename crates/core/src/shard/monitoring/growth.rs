@@ -9,7 +9,7 @@ use super::sharing::Sharing;
 pub(super) const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
 /// A backlog that is being drained may grow by half of the headroom, and any other by an eighth.
 const DRAINED_GROWTH_FACTOR: u64 = 2;
-const ABANDONED_GROWTH_FACTOR: u64 = 8;
+pub(super) const ABANDONED_GROWTH_FACTOR: u64 = 8;
 /// A backlog's earlier size counts once it has grown by a sixteenth, or by this much.
 const VARIATION_BYTES_MAX: u64 = 32 << 20;
 /// A backlog at its own limit is level after this many reviews, about a second, without a new peak.

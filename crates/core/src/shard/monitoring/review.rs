@@ -10,6 +10,7 @@ use super::backlog::{
 use super::collection::CollectionSize;
 use super::excess::EXCESS_BYTES_MAX;
 use super::indirect::IndirectCause;
+use super::new_sessions::{AbandonedSessions, NewSessions, delayed_will_bytes};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, QuotaBlock, SizedBacklog};
 use crate::queue::{Queue, QueueRole};
@@ -53,6 +54,8 @@ pub struct BacklogReview {
     pub largest: Vec<BlockedBacklog>,
     /// Those that a survey would not find after a restart.
     pub indirect_causes: Vec<IndirectCause>,
+    /// The MQTT sessions for which new ones are refused.
+    pub abandoned_sessions: Option<AbandonedSessions>,
 }
 
 /// The state of the virtual host limit `max-bytes`.
@@ -203,6 +206,7 @@ impl Shard {
         blocks.pressure.is_near_limit()
             || blocks.has_waiting_commit
             || !blocks.tracked.is_empty()
+            || !blocks.new_sessions.is_empty()
             || !blocks.grace_periods.is_empty()
             || !blocks.slow_bridges.is_empty()
             || blocks.quota.is_some()
@@ -253,6 +257,10 @@ impl Shard {
         if next.is_none() {
             blocks.new_queue_count = review.new_queue_count;
         }
+        if !blocks.is_short_of_space() {
+            blocks.new_sessions = NewSessions::default();
+        }
+        review.abandoned_sessions = blocks.abandoned_sessions();
         blocks.small_will_count = blocks.small_will_count.saturating_sub(1);
         blocks.ended_count += u64::from(std::mem::take(&mut blocks.has_waiting_commit));
         if blocks.blocked_count == 0 {
@@ -551,10 +559,16 @@ impl Shard {
             .values_in_slots(start, QUEUES_PER_SCAN)
             .into_iter()
             .flatten()
-            .map(|queue| (message_bytes(queue), BacklogId::Queue(queue.definition.id)));
+            .map(|queue| {
+                let bytes = message_bytes(queue) + delayed_will_bytes(queue);
+                (bytes, BacklogId::Queue(queue.definition.id))
+            });
         let dormant = queues
             .dormant_in_slots(start, QUEUES_PER_SCAN)
-            .map(|session| (session.backlog().total_bytes, BacklogId::Queue(session.id)));
+            .map(|session| {
+                let bytes = session.backlog().total_bytes + session.delayed_will_bytes();
+                (bytes, BacklogId::Queue(session.id))
+            });
         let retained = (start == 0).then_some((self.sessions.retained_bytes, BacklogId::Retained));
         let mut sum_bytes = 0;
         let mut largest = SizedBacklog::default();

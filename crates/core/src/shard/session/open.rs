@@ -84,7 +84,11 @@ impl Shard {
     ) -> Option<EndReason> {
         let has_blocked_will = self.has_blocks() && self.has_blocked_will(connection, open);
         let sessions = &self.sessions;
+        let is_refused_session = self.refuses_new_session(&open.user)
+            && !sessions.clients.contains_key(&open.client_id)
+            && self.settings.sessions.initial_session_state(open).expiry > 0;
         if has_blocked_will
+            || is_refused_session
             || !sessions.has_disk_space_for_session(&self.queues, &self.settings.sessions, cx, open)
         {
             Some(EndReason::NoRoom)
@@ -184,6 +188,7 @@ impl Shard {
         open: &SessionOpen,
     ) -> u64 {
         let state = self.settings.sessions.initial_session_state(open);
+        self.forget_new_session(session_ref.id);
         self.queues.recheck_queued_messages(session_ref);
         self.journal_session_state(cx, session_ref, state)
     }
@@ -211,6 +216,9 @@ impl Shard {
         });
         let after = self.journal_and_apply(cx, Fact::Group(facts.to_vec()), is_written);
         let slot = self.queues.by_id.slot_of(&id)?;
+        if durable {
+            self.record_new_session(id, &open.user);
+        }
         Some((QueueRef { id, slot }, after))
     }
 
@@ -311,6 +319,7 @@ impl Shard {
             }
             self.journal_session_state(cx, session_ref, state);
             self.queues.reset_queue_timer(session_ref.id);
+            self.record_session_departure(session_ref.id);
         }
     }
 
@@ -350,6 +359,7 @@ impl Shard {
         let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
+        self.forget_new_session(id);
         if self.resumption.pending_owner_of(id).is_some() {
             self.record_lost_client(id);
         }

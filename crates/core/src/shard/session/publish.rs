@@ -83,6 +83,7 @@ impl Shard {
         self.queues.counters.published += 1;
         let route = self.cached_or_new_topic_route(session_ref, publish);
         self.budget.spend(route.pattern_matching_cost);
+        self.budget.spend_on_recipients(route.sessions.len());
         self.count_publish_on_mqtt_exchange(publish, &route);
 
         let mut is_traced = false;

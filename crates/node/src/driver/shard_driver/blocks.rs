@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{
-    BacklogName, BacklogReview, BlockedBacklog, CollectionSize, IndirectCause, Pressure,
-    QUEUES_PER_SCAN, QuotaBlock, QuotaUsage, Shard, Survey, Weights,
+    AbandonedSessions, BacklogName, BacklogReview, BlockedBacklog, CollectionSize, IndirectCause,
+    Pressure, QUEUES_PER_SCAN, QuotaBlock, QuotaUsage, Shard, Survey, Weights,
 };
 use menzil_model::QueueId;
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ pub struct BlockReport {
     /// The largest blocked backlogs, in descending order.
     pub largest: Vec<BlockedBacklog>,
     pub quota: Option<QuotaUsage>,
+    pub abandoned_sessions: Option<AbandonedSessions>,
     pub(crate) indirect_causes: Vec<IndirectCause>,
 }
 
@@ -140,6 +141,7 @@ impl ShardDriver {
         let mut report = self.blocks.report.lock();
         report.blocked_count = review.blocked_count;
         report.largest = review.largest;
+        report.abandoned_sessions = review.abandoned_sessions;
         report.indirect_causes = review.indirect_causes;
         slice_count
     }

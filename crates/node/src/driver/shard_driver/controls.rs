@@ -26,4 +26,12 @@ impl ShardDriver {
             shard.limit_unacked(effects.now_ms, limits, log, &mut effects);
         });
     }
+
+    /// See [`menzil_core::Shard::limit_retries`].
+    pub(crate) fn limit_retries(&self, node: &Node, count_max: u64) {
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
+            shard.limit_retries(effects.now_ms, count_max, log, &mut effects);
+        });
+    }
 }

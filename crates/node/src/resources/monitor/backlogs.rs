@@ -42,6 +42,7 @@ struct BlockingPeriod {
     last_blocked_at: Instant,
     logged: Vec<BacklogName>,
     has_logged_quota: bool,
+    has_logged_sessions: bool,
 }
 
 /// Applies the pressure to shards, and blocks their larger abandoned backlogs if those together
@@ -223,7 +224,7 @@ fn wake_held_connections(node: &Node) {
 fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<BlockingPeriod> {
     let report = shard.block_report();
     let reached_quota = report.quota.filter(|quota| quota.is_reached);
-    if report.blocked_count == 0 && reached_quota.is_none() {
+    if report.blocked_count == 0 && reached_quota.is_none() && report.abandoned_sessions.is_none() {
         if period.as_ref()?.last_blocked_at.elapsed() < QUIET_TIME {
             return period;
         }
@@ -239,6 +240,7 @@ fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<Bl
         last_blocked_at: now,
         logged: Vec::new(),
         has_logged_quota: false,
+        has_logged_sessions: false,
     });
     period.last_blocked_at = now;
     if let Some(quota) = reached_quota
@@ -251,6 +253,18 @@ fn log_changes(shard: &ShardDriver, period: Option<BlockingPeriod>) -> Option<Bl
                 ("virtual_host", &shard.name),
                 ("bytes", &quota.used_bytes),
                 ("limit", &quota.bytes_max),
+            ],
+        );
+    }
+    if let Some(sessions) = report.abandoned_sessions
+        && !std::mem::replace(&mut period.has_logged_sessions, true)
+    {
+        log::warn(
+            "abandoned MQTT sessions are using up the space: their users can create no more durable sessions",
+            &[
+                ("virtual_host", &shard.name),
+                ("sessions", &sessions.count),
+                ("bytes", &sessions.bytes),
             ],
         );
     }

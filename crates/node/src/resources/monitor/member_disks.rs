@@ -58,7 +58,7 @@ impl Absences {
                 continue;
             }
             let own_bytes = *own_bytes.get_or_insert_with(|| data_bytes(node));
-            let mut absence = previous.remove(&id).unwrap_or(Absence {
+            let mut absence = previous.remove(&id).unwrap_or_else(|| Absence {
                 began_at: Instant::now(),
                 data_bytes: own_bytes,
                 // Blocks from before this node's start end only at the usual margin.

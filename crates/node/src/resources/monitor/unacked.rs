@@ -1,4 +1,5 @@
-//! Suspends the consumers whose unacknowledged deliveries would raise the memory alarm.
+//! Suspends the consumers whose unacknowledged deliveries would raise the memory alarm, and limits
+//! the queues whose waiting retries would.
 //!
 //! Invariant: no consumer is suspended unless such deliveries are a large part of the memory in
 //! use. A consumer that acknowledges in batches is therefore not stopped by other causes.
@@ -9,9 +10,12 @@ use menzil_base::log;
 use menzil_core::UnackedUsage;
 
 use crate::driver::Node;
+use crate::resources::alarms::ResourceUsage;
 
 /// The approximate memory of one unacknowledged delivery, without its message.
 const DELIVERY_BYTES: u64 = 170;
+/// The same for a message that waits for a delayed retry.
+const RETRY_BYTES: u64 = 250;
 /// Unacknowledged deliveries may always use this fraction of the watermark.
 const WATERMARK_DIVISOR: u64 = 8;
 /// The lowest budget, which is the highest prefetch limit of AMQP 0-9-1.
@@ -20,18 +24,63 @@ const BUDGET_MIN: u64 = 65_535;
 const START_PERCENT: u64 = 70;
 const END_PERCENT: u64 = 60;
 
-/// Suspends or resumes consumers according to the last memory reading. Blocks the thread.
+/// Sets or removes the limits according to the last memory reading. Blocks the thread.
 pub(super) fn adjust_limits(node: &Node) {
     let usage = node.alarms.usage();
-    let previous_max = node.alarms.unacked_max.load(Relaxed);
-    let was_suspending = previous_max > 0;
-    let percent = if was_suspending {
+    limit_consumers(node, &usage);
+    limit_retries(node, &usage);
+}
+
+fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
+    let percent = if was_short {
         END_PERCENT
     } else {
         START_PERCENT
     };
     // A watermark of 0 is a way to block publishers while consumers drain the queues.
-    let is_short = usage.memory_limit > 0 && usage.memory_used > usage.memory_limit / 100 * percent;
+    usage.memory_limit > 0 && usage.memory_used > usage.memory_limit / 100 * percent
+}
+
+fn limit_retries(node: &Node, usage: &ResourceUsage) {
+    let was_limiting = node.alarms.limits_retries.load(Relaxed);
+    let is_short = is_memory_short(usage, was_limiting);
+    if !is_short && !was_limiting {
+        return;
+    }
+    let mut counts = Vec::new();
+    let mut affected = Vec::new();
+    for shard in node.shards.all() {
+        let earlier_count = counts.len();
+        shard.inspect(|shard| counts.extend(shard.count_waiting_retries()));
+        if counts.len() > earlier_count {
+            affected.push(shard);
+        }
+    }
+    let budget = (usage.memory_limit / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN);
+    let total: u64 = counts.iter().sum();
+    let is_limiting = is_short && total > budget;
+    let count_max = if is_limiting {
+        budget / counts.len() as u64
+    } else {
+        u64::MAX
+    };
+    for shard in affected {
+        shard.limit_retries(node, count_max);
+    }
+    node.alarms.limits_retries.store(is_limiting, Relaxed);
+    if is_limiting && !was_limiting && node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
+        log::warn(
+            "memory is near memory_high_watermark: queues with many waiting retries deliver no new \
+             messages until those succeed; `menzil doctor` names them",
+            &[("waiting_retries", &total)],
+        );
+    }
+}
+
+fn limit_consumers(node: &Node, usage: &ResourceUsage) {
+    let previous_max = node.alarms.unacked_max.load(Relaxed);
+    let was_suspending = previous_max > 0;
+    let is_short = is_memory_short(usage, was_suspending);
     if !is_short && !was_suspending {
         return;
     }
