@@ -116,7 +116,7 @@ impl Client {
         messages.iter().enumerate().find_map(|(index, message)| {
             let publish = message.borrowed();
             let block = batch.find_publish_block(self.key.connection, (&publish).into())?;
-            let adds_copies = is_from_stream || (source.is_some() && block.target_count > 1);
+            let adds_copies = is_from_stream || (source.is_some() && block.has_several_targets);
             // Reading a stream frees nothing, so it stops before the links that can end the block.
             let is_stopped = block.stops_copies || (is_from_stream && !block.has_exemptions());
             let would_be_dropped = block.protects_session && !block.has_exemptions();

@@ -163,8 +163,6 @@ pub(crate) struct ReplicaPressure {
     pub(crate) pressure: Pressure,
     pub(crate) write_charge_factor: u64,
     pub(crate) received_at: Instant,
-    /// When the report was received, or its node was last found to be down.
-    pub(crate) renewed_at: Instant,
 }
 
 impl Alarms {

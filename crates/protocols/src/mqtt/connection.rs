@@ -570,7 +570,7 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
         CloseReason::Violated(fault) => &format!("protocol violation: {fault}"),
         CloseReason::Refused(reason) => &format!("refused: {reason:?}"),
         CloseReason::Ended(EndReason::NoRoom) => {
-            "refused: no disk space for the session or will, or the will's recipients are blocked"
+            "refused: no space for the session or will, or the will's recipients are blocked"
         }
         CloseReason::Ended(EndReason::TakenOver) => "session taken over by another connection",
         CloseReason::Ended(EndReason::TooManyAtOnce) => {

@@ -672,6 +672,36 @@ def test_a_small_follower_that_is_down_keeps_the_space_to_catch_up(tmp_path, res
         assert small.api().get("watermarks")["alarms"] == []
 
 
+def test_a_purge_makes_room_for_a_follower_that_is_down(tmp_path):
+    with SmallDisks(tmp_path, [400, 400, 160], ["segment_bytes=4 MiB", "disk_free_limit=32 MiB"]) as cluster:
+        leader, _, small = cluster
+        conn = Publisher(leader).conn
+        for queue in "q", "next":
+            conn.call(1, "queue.declare", queue=queue, durable=True)
+        small.stop()
+        assert "queue 'q'" in flood(conn, "", "q")[0]
+        leader.api().delete("queues/%2F/q/contents")
+        conn.expect(0, "connection.unblocked")
+        until(lambda: not findings(leader, "publishers_blocked"), "the end of the block")
+        reason, count = flood(Publisher(leader).conn, "", "next")
+        assert "queue 'next'" in reason and count * len(BODY) > 32 * MIB
+
+
+def test_a_worker_with_a_fan_out_uses_its_reserve_for_each_copy(node):
+    conn = node.amqp("jobs", *(f"copy{number}" for number in range(40)), confirms=True)
+    for number in range(40):
+        conn.call(1, "queue.bind", queue=f"copy{number}", exchange="amq.fanout")
+    for _ in range(100):
+        settled_publish(conn, 1, "", "jobs", bytes(40_000))
+    node.api().put("vhost-limits/%2F/max-bytes", {"value": 4_000_000})
+    conn.call(1, "basic.get", queue="jobs")
+    # This reaches the highest excess, after which the reserve has room for 2 MiB.
+    settled_publish(conn, 1, "amq.fanout", "", bytes(1_300_000))
+    until(lambda: node.api().get("vhosts/%2F")["quota_used_bytes"] > 52 * MIB, "the excess")
+    conn.publish(1, "amq.fanout", "", bytes(100_000))
+    assert "max-bytes" in conn.expect(0, "connection.blocked").reason
+
+
 @pytest.mark.parametrize("route, body", [("q/import", line(BODY.decode())), ("source/copy", {"to": "q", "count": 1})],
                          ids=["import", "copy"])
 def test_an_import_or_a_copy_is_stopped_before_the_alarm(node, route, body):

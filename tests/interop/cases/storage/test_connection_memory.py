@@ -71,4 +71,4 @@ def test_a_worker_that_returns_every_message_raises_no_alarm(tmp_path):
         threading.Thread(target=return_all, daemon=True).start()
         until(lambda: node.api().get("queues/%2F/q").get("limited_by") == "waiting-retries", "the limit")
         until(lambda: "wait for a retry" in str(node.api().get("doctor")["findings"]), "the finding")
-        assert "alarm raised" not in node.logged()
+        assert node.watermarks()["alarms"] == []

@@ -68,7 +68,7 @@ impl Shard {
         let debt_bytes_max = quota.link_debt_bytes_max();
         quota
             .link_credit
-            .try_use(bytes * block.target_count.max(1), debt_bytes_max)
+            .try_use(bytes * block.copy_count, debt_bytes_max)
     }
 
     fn is_link(&self, connection: ConnectionId) -> bool {

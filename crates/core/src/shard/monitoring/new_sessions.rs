@@ -13,7 +13,7 @@ use menzil_model::{Name, QueueId};
 use super::backlog::{ENTRY_BYTES, QUEUE_MEMORY_BYTES, message_bytes};
 use super::blocks::Blocks;
 use super::growth::ABANDONED_GROWTH_FACTOR;
-use super::pressure::Resource;
+use super::pressure::{Resource, Stage};
 use crate::mqtt::checkpoint_bytes_of_empty_session;
 use crate::queue::Queue;
 use crate::shard::Shard;
@@ -22,6 +22,8 @@ use crate::shard::Shard;
 const DISK_COPIES: u64 = 6;
 /// The approximate memory of a dormant session, of its place in the indexes, and of its entry here.
 const SESSION_MEMORY_BYTES: u64 = 600;
+/// Each checkpoint writes the sessions again, so this much disk space is too much before backlogs are blocked.
+const EARLY_DISK_BYTES_MAX: u64 = 32 << 20;
 /// At `max-bytes`, new sessions may add a tenth of the limit, up to this much.
 const QUOTA_BYTES_MAX: u64 = 16 << 20;
 
@@ -125,6 +127,9 @@ impl Blocks {
     pub(super) fn abandoned_sessions(&self) -> Option<AbandonedSessions> {
         let total = self.new_sessions.total;
         let is_too_much = |resource: &Option<Resource>| match resource {
+            Some(Resource::Disk) if self.pressure.disk == Stage::Throttling => {
+                total.disk_bytes > EARLY_DISK_BYTES_MAX
+            }
             Some(resource) => self
                 .pressure
                 .get(*resource)

@@ -36,8 +36,10 @@ pub struct PublishBlock {
     pub(crate) exemption: Exemption,
     /// Whether the message says that a running task has sent it.
     pub(crate) is_subtask: bool,
-    /// The number of queues to which an exchange routes the message, or 0 for another publish.
-    pub target_count: u64,
+    /// Whether the message is routed to more than one queue.
+    pub has_several_targets: bool,
+    /// How many times its size the message adds to what is blocked. A quota counts each copy.
+    pub(crate) copy_count: u64,
     /// Whether a link that stores more than it removes must wait, although it moves messages within
     /// the virtual host.
     pub stops_copies: bool,
@@ -61,7 +63,8 @@ impl PublishBlock {
             is_slow_bridge: false,
             protects_session: false,
             is_subtask: false,
-            target_count: 0,
+            has_several_targets: false,
+            copy_count: 1,
             stops_copies: false,
             exemption,
             cause: None,
@@ -130,6 +133,13 @@ impl Shard {
             block.cause == Some(BacklogId::Queue(id))
                 || (!block.has_exemptions() && keeps_copies(id))
         })
+    }
+
+    /// Whether a message would stay in this queue, and not only pass through it.
+    pub(crate) fn keeps_message(&self, id: QueueId) -> bool {
+        let measurement = Measurement::of(&self.queues.by_id, id);
+        measurement.accumulates()
+            || (measurement.message_bytes > SHORT_TARGET_BYTES_MAX && !measurement.is_at_limit)
     }
 
     /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by
@@ -449,7 +459,7 @@ impl Shard {
             return false;
         };
         let remaining_bytes = credit.remaining_bytes(block.stall_limit);
-        match bytes {
+        match bytes.map(|bytes| bytes * block.copy_count) {
             Some(bytes) => bytes < remaining_bytes && credit.try_use(connection, bytes),
             None if credit.is_held_by(connection) => remaining_bytes > 0,
             // A commit is not charged, so only the excess itself can limit those.
@@ -462,7 +472,7 @@ impl Shard {
         let Some(credit) = self.credit_of(block) else {
             return false;
         };
-        let used_bytes = credit.used_reserve_bytes + bytes + ENTRY_BYTES;
+        let used_bytes = credit.used_reserve_bytes + (bytes + ENTRY_BYTES) * block.copy_count;
         let fits = used_bytes <= block.reserve_bytes;
         if fits {
             credit.used_reserve_bytes = used_bytes;

@@ -274,7 +274,7 @@ impl Shard {
         let mut block = block?;
         self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
-        block.target_count = targets.queues().len() as u64;
+        block.has_several_targets = targets.queues().len() > 1;
         block.stops_copies = self.stops_copies(&block, targets.queues());
         Some(block)
     }
@@ -288,12 +288,16 @@ impl Shard {
     ) -> Option<PublishBlock> {
         let mut block = None;
         let mut counts_for_quota = false;
+        let mut copy_count = 0;
         for id in targets {
             block = PublishBlock::stricter(block, self.block_of_queue(id, bytes));
             counts_for_quota = counts_for_quota || !self.is_spared_by_quota(id);
+            copy_count += u64::from(self.is_blocked_by_quota() && self.keeps_message(id));
         }
         if block.is_none() && counts_for_quota {
-            return self.block_of_quota();
+            let mut block = self.block_of_quota()?;
+            block.copy_count = copy_count.max(1);
+            return Some(block);
         }
         block
     }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use menzil_base::password::StoredPassword;
+use menzil_cluster::NodeId;
 use menzil_core::{Right, VirtualHostOptions};
 use serde::{Deserialize, Serialize};
 
@@ -218,12 +219,12 @@ pub(crate) struct StoredQuotaBlock {
 }
 
 /// A member's disk at one moment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberDisk {
     /// The space that was left before the alarm.
     pub(crate) headroom_bytes: u64,
-    /// The size of the member's live records and collections.
-    pub(crate) data_bytes: u64,
     /// The headroom at which the member begins to throttle publishers.
     pub(crate) margin_bytes: u64,
+    /// For each other member, the size of the data that both stored.
+    pub(crate) shared_bytes: BTreeMap<NodeId, u64>,
 }

@@ -16,14 +16,14 @@ use super::watermarks::disk_throttling_margin;
 use crate::cluster::state::View;
 use crate::driver::Node;
 use crate::feature_level;
-use crate::metadata::catalog::MemberDisk;
-use crate::metadata::catalog::cluster::node_key;
+use crate::metadata::catalog::cluster::{Group, node_key};
+use crate::metadata::catalog::{Catalog, MemberDisk};
 use crate::metadata::changes::change_catalog;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that stays away for longer no longer limits the others.
-pub(super) const ABSENCE_MAX: Duration = Duration::from_mins(15);
-const ENTRY_BYTES: u64 = 256;
+const ABSENCE_MAX: Duration = Duration::from_mins(15);
+const ENTRY_BYTES: u64 = 1024;
 /// A smaller change of the free space is not stored.
 const IGNORED_CHANGE_BYTES: u64 = 1 << 20;
 
@@ -33,8 +33,6 @@ pub(super) struct Absences(BTreeMap<NodeId, Absence>);
 
 struct Absence {
     began_at: Instant,
-    /// The size of this node's data at that time.
-    data_bytes: u64,
     stage: Stage,
 }
 
@@ -48,39 +46,30 @@ impl Absences {
         let view = cluster.view();
         let catalog = node.catalog.read().clone();
         let mut previous = std::mem::take(&mut self.0);
-        let mut own_bytes = None;
         for (key, member) in catalog.members.iter() {
             let id = member.peer.id;
-            let Some(disk) = catalog.member_disks.get(key.each_ref()) else {
-                continue;
-            };
-            if id == cluster.local_id() || !is_down_or_behind(&view, id) {
-                continue;
+            if let Some(disk) = catalog.member_disks.get(key.each_ref())
+                && let Some(earlier_bytes) = disk.shared_bytes.get(&cluster.local_id())
+                && is_down_or_behind(&view, id)
+            {
+                let mut absence = previous.remove(&id).unwrap_or_else(|| Absence {
+                    began_at: Instant::now(),
+                    // Blocks from before this node's start end only at the usual margin.
+                    stage: Stage::Throttling,
+                });
+                absence.stage = if absence.began_at.elapsed() < ABSENCE_MAX {
+                    let headroom_bytes = (disk.headroom_bytes + earlier_bytes)
+                        .saturating_sub(shared_bytes(node, &catalog, id));
+                    Margins::from_disk_margin(disk.margin_bytes)
+                        .stage(headroom_bytes, absence.stage)
+                } else {
+                    Stage::Normal
+                };
+                self.0.insert(id, absence);
             }
-            let own_bytes = *own_bytes.get_or_insert_with(|| data_bytes(node));
-            let mut absence = previous.remove(&id).unwrap_or_else(|| Absence {
-                began_at: Instant::now(),
-                data_bytes: own_bytes,
-                // Blocks from before this node's start end only at the usual margin.
-                stage: Stage::Throttling,
-            });
-            let headroom_bytes = if have_same_replicas(&view, cluster.local_id(), id) {
-                (disk.headroom_bytes + disk.data_bytes).saturating_sub(own_bytes)
-            } else if view.live_nodes.contains(&id) {
-                disk.headroom_bytes
-            } else {
-                (disk.headroom_bytes + absence.data_bytes).saturating_sub(own_bytes)
-            };
-            let margins = Margins::from_disk_margin(disk.margin_bytes);
-            absence.stage = margins.stage(headroom_bytes, absence.stage);
-            self.0.insert(id, absence);
         }
-        *node.alarms.estimated_disks.lock() = self
-            .0
-            .iter()
-            .filter(|(_, absence)| absence.began_at.elapsed() < ABSENCE_MAX)
-            .map(|(id, absence)| (*id, absence.stage))
-            .collect();
+        let stages = self.0.iter().map(|(id, absence)| (*id, absence.stage));
+        *node.alarms.estimated_disks.lock() = stages.collect();
     }
 }
 
@@ -92,11 +81,23 @@ fn is_down_or_behind(view: &View, id: NodeId) -> bool {
             .any(|claim| claim.lagging_members.contains(&id))
 }
 
-fn have_same_replicas(view: &View, first: NodeId, second: NodeId) -> bool {
-    view.claims
-        .values()
-        .filter(|claim| claim.group != GroupId::CATALOG)
-        .all(|claim| claim.members.contains(first) == claim.members.contains(second))
+/// Returns the size of this node's data that the other member stores too. Collections count only if
+/// both have the same virtual hosts. Blocks the thread.
+fn shared_bytes(node: &Node, catalog: &Catalog, other: NodeId) -> u64 {
+    let Some(cluster) = &node.cluster else {
+        return 0;
+    };
+    let groups = || catalog.groups.iter().map(|(_, group)| group);
+    let is_local = |group: &Group| group.voters.contains(&cluster.local_id());
+    if groups().all(|group| is_local(group) == group.voters.contains(&other)) {
+        return data_bytes(node);
+    }
+    groups()
+        .filter(|group| is_local(group) && group.voters.contains(&other))
+        // Locating fact 0 yields the journal shard that stores the group.
+        .filter_map(|group| cluster.engine().locate_fact(GroupId(group.id), 0))
+        .map(|location| node.journal.shard_bytes(location.shard).live)
+        .sum()
 }
 
 /// Returns the size of this node's live records and collections. Blocks the thread.
@@ -145,20 +146,26 @@ fn counted_headroom_bytes(node: &Node) -> Option<u64> {
 
 /// The entry may be somewhat lower than the headroom, so that it is not rewritten for every segment.
 fn is_entry_outdated(node: &Node, key: &[Name; 1]) -> bool {
-    let entry = node
-        .catalog
-        .read()
-        .member_disks
-        .get(key.each_ref())
-        .copied();
-    match (entry, counted_headroom_bytes(node)) {
+    let headroom_bytes = counted_headroom_bytes(node);
+    let catalog = node.catalog.read();
+    match (catalog.member_disks.get(key.each_ref()), headroom_bytes) {
         (Some(entry), Some(bytes)) => {
             let acceptable = bytes / 4 * 3..=bytes + bytes / 16;
-            !acceptable.contains(&entry.headroom_bytes)
-                && entry.headroom_bytes.abs_diff(bytes) > IGNORED_CHANGE_BYTES
+            let has_changed = !acceptable.contains(&entry.headroom_bytes)
+                && entry.headroom_bytes.abs_diff(bytes) > IGNORED_CHANGE_BYTES;
+            has_changed
+                || other_members(&catalog, key).any(|id| !entry.shared_bytes.contains_key(&id))
         }
         (entry, bytes) => entry.is_some() != bytes.is_some(),
     }
+}
+
+fn other_members(catalog: &Catalog, own_key: &[Name; 1]) -> impl Iterator<Item = NodeId> {
+    catalog
+        .members
+        .iter()
+        .filter(move |(key, _)| *key != own_key)
+        .map(|(_, member)| member.peer.id)
 }
 
 /// Blocks the thread. After a failure, the next check tries again.
@@ -166,10 +173,13 @@ fn store(node: &Node, key: [Name; 1]) {
     if !node.journal.make_room(ENTRY_BYTES) {
         return;
     }
+    let catalog = node.catalog.read().clone();
     let entry = counted_headroom_bytes(node).map(|headroom_bytes| MemberDisk {
         headroom_bytes,
-        data_bytes: data_bytes(node),
         margin_bytes: disk_throttling_margin(node),
+        shared_bytes: other_members(&catalog, &key)
+            .map(|id| (id, shared_bytes(node, &catalog, id)))
+            .collect(),
     });
     // No user makes this change, so the user name is empty.
     let _ = change_catalog(node, &Name::empty(), |draft| {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::member_disks::{self, ABSENCE_MAX};
+use super::member_disks;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
@@ -80,11 +80,7 @@ fn visit_replicas(node: &Node, shard: &ShardDriver, mut visit: impl FnMut(NodeId
             .is_none_or(|claim| claim.members.contains(id))
     };
     for (id, replica) in reports.iter().filter(|(id, _)| has_replica(**id)) {
-        let mut pressure = replica.pressure;
-        if replica.received_at.elapsed() >= REPORT_LIFETIME {
-            pressure.memory = Stage::Normal;
-        }
-        visit(*id, pressure);
+        visit(*id, replica.pressure);
     }
     let estimates = node.alarms.estimated_disks.lock();
     for (&id, &disk) in estimates.iter().filter(|(id, _)| has_replica(**id)) {
@@ -170,8 +166,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
         while sending.try_join_next().is_some() {}
         let waiters = std::mem::take(&mut *node.alarms.report_waiters.lock());
         let mut pressure = *node.alarms.pressure.lock();
-        let live_nodes = cluster.view().live_nodes.clone();
-        review_reports(&node, &live_nodes);
+        review_reports(&node);
         reports_memory = match pressure.memory {
             Stage::Blocking { .. } => true,
             Stage::Throttling => reports_memory,
@@ -217,7 +212,6 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
         pressure,
         write_charge_factor: report.write_charge_factor,
         received_at: Instant::now(),
-        renewed_at: Instant::now(),
     };
     let stages = |pressure: Pressure| [pressure.disk, pressure.memory].map(|it| discriminant(&it));
     let previous = node.alarms.replica_pressure.lock().insert(from, replica);
@@ -225,18 +219,11 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
 }
 
 /// Forgets old reports, and applies the strictest throttle that another node needs for its snapshots.
-/// The last report of a node that is down is kept, because it is more exact than an estimate.
-fn review_reports(node: &Node, live_nodes: &[NodeId]) {
+fn review_reports(node: &Node) {
     let mut reports = node.alarms.replica_pressure.lock();
-    reports.retain(|id, replica| {
-        if !live_nodes.contains(id) && replica.received_at.elapsed() < ABSENCE_MAX {
-            replica.renewed_at = Instant::now();
-        }
-        replica.renewed_at.elapsed() < REPORT_LIFETIME
-    });
+    reports.retain(|_, replica| replica.received_at.elapsed() < REPORT_LIFETIME);
     let factor = reports
         .values()
-        .filter(|replica| replica.received_at.elapsed() < REPORT_LIFETIME)
         .map(|replica| replica.write_charge_factor)
         .fold(0, u64::max);
     node.alarms
