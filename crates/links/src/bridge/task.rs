@@ -131,10 +131,12 @@ async fn keep_connected(
                 )
                 .await
             }
-            Err(reason) => {
+            Err(reason @ DisconnectReason::Failed(_)) => {
                 local.backpressure.end();
                 reason
             }
+            // An attempt that a stop or a change of leader interrupts says nothing about the other broker.
+            Err(reason) => reason,
         };
 
         if let DisconnectReason::Failed(error) = &reason {

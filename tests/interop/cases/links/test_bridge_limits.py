@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import select
 import socket
 import time
 
@@ -12,6 +13,8 @@ import rawmqtt
 from mqtt_node import node  # noqa: F401
 from rawmqtt import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBSCRIBE, UNSUBSCRIBE, prop
 from support import neighbours
+from support.cluster_traffic import move
+from support.failover import configured_cluster
 from support.links import Site, numbers
 from support.polling import until
 
@@ -374,6 +377,39 @@ def test_a_transaction_beyond_the_limit_of_a_waiting_bridge_survives_a_crash(nod
     assert "has not answered CONNECT" in status(edge, lambda one: one["blocked"])["blocked"]
     until(lambda: "has not answered CONNECT" in str(edge.api().get("doctor")))
     assert Peer(listener).answer(present=True).payloads(200) == numbers(0, 200)
+
+
+def test_publishers_keep_waiting_if_the_leader_moves_while_a_bridge_connects(listen, tmp_path):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", bridge_protocol_version="mqttv50", notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    limits = 'mqtt_session_messages_max = 100\nmqtt_session_limit = "drop-newest"\n'
+    with configured_cluster(tmp_path, limits + bridge) as cluster:
+        cluster.wait_until_replicated()
+
+        def status_of_bridge():
+            return next(iter(cluster.leader().api("GET", "mqtt/bridges")), {})
+
+        def answer_last_connect():
+            """The listener may also have connections that a node has given up."""
+            while True:
+                with contextlib.suppress(OSError, EOFError, rawmqtt.Closed):
+                    peer = Peer(listener)
+                    if not select.select([peer.sock], [], [], 0)[0]:
+                        return peer.answer({RECEIVE_MAX: 1}, present=True)
+
+        peer = answer_last_connect()
+        until(lambda: status_of_bridge().get("state") == "running")
+        writer = rawmqtt.Client.connect(*cluster.leader().address("mqtt"))
+        writer.publish_all([("out", payload) for payload in numbers(0, 60)])
+        until(lambda: "its publishers will wait" in cluster.leader().log)
+        for payload in numbers(60, 300):
+            writer.publish("out", payload, 1, wait=False)
+        for _ in range(4):
+            move("/", cluster.followers()[0])
+            until(lambda: "has not answered CONNECT" in str(status_of_bridge()))
+        peer.abort()
+        assert answer_last_connect().payloads(300) == numbers(0, 300)
 
 
 def test_a_full_session_does_not_disconnect_its_bridge(node, listen):
