@@ -359,6 +359,25 @@ def test_blocked_publishers_continue_after_a_move_and_a_crash(scene):
     assert by_publisher == b"a00 a01 a10 a11 m00 m01 m10 m11".split()
 
 
+@pytest.mark.parametrize("change", ["move", "crash"])
+def test_the_next_leader_keeps_a_queue_that_a_blocked_publisher_has_renewed(scene, change):
+    block(scene.leader.api())
+    conn = scene.amqp(scene.entry, **NOTIFIED)
+    queue = {"queue": "renewed", "durable": True, "arguments": {"x-expires": 8000}}
+    declare = rawamqp.encode_frame(1, 1, rawamqp.encode_method("queue.declare", **queue))
+    conn.send_bytes(declare + declare + conn.publish_frames(1, "", "q", b"waits", PERSISTENT))
+    api = scene.third.api()
+    wait_until_blocked(api, 1)
+    if change == "move":
+        scene.move(scene.third)
+    else:
+        scene.kill_leader()
+    later = {"durable": True, "arguments": {"x-expires": 12_000}}
+    until(lambda: api.request("PUT", "queues/%2F/later", later).status in (201, 204))
+    until(lambda: "later" not in [one["name"] for one in api.get("queues")], "the expiry of another queue")
+    assert "renewed" in [one["name"] for one in api.get("queues")]
+
+
 def test_a_link_on_another_node_waits_unless_it_only_moves_messages(scene):
     api, conn = scene.leader.api(), scene.amqp(scene.leader)
     block(api)

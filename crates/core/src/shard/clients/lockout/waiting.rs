@@ -4,7 +4,8 @@
 //! neither renew `x-expires` nor publish to a queue that it has just declared.
 //!
 //! Invariant: a queue that a waiting connection has renewed does not expire. Other queues are kept
-//! only if their expiry could not help to end the wait.
+//! only if their expiry could not help to end the wait. A new leader does not know which queues a
+//! connection has renewed before, so it assumes that of all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +29,24 @@ pub(super) struct NeededQueues {
     awaited: BTreeSet<QueueId>,
     /// The queues with a dead-letter exchange that do not expire while there are blocks.
     delay_queues: BTreeSet<QueueId>,
+    /// The connections that were carried over from the previous leader.
+    resumed: BTreeMap<ConnectionId, ResumedConnection>,
+    /// The number of the first queue that was declared after the last of those arrived.
+    first_later_queue: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ResumedConnection {
+    resumed_at: u64,
+    first_wait_at: Option<u64>,
+}
+
+impl ResumedConnection {
+    /// Whether it began to wait before it had to renew a queue with this expiry period again.
+    fn has_waited_within(self, period_ms: u64) -> bool {
+        self.first_wait_at
+            .is_some_and(|at| at <= self.resumed_at.saturating_add(period_ms))
+    }
 }
 
 /// A connection that has declared a queue, or polled it with `basic.get`.
@@ -53,6 +72,33 @@ impl Shard {
         if let Some(connection) = self.clients.connections.get_mut(&connection) {
             connection.waited_until = if is_waiting { STILL_WAITING } else { now };
         }
+        if is_waiting && let Some(resumed) = self.lockout.needed.resumed.get_mut(&connection) {
+            resumed.first_wait_at.get_or_insert(now);
+        }
+    }
+
+    /// Records that a connection continues on this leader.
+    pub(crate) fn record_resumed_connection(&mut self, now: u64, connection: ConnectionId) {
+        let needed = &mut self.lockout.needed;
+        needed.first_later_queue = self.next_queue;
+        let resumed = ResumedConnection {
+            resumed_at: now,
+            first_wait_at: None,
+        };
+        needed.resumed.insert(connection, resumed);
+    }
+
+    /// Returns the connections that may have renewed a queue on the previous leader, and were then blocked.
+    fn earlier_declarers(&self, queue: &Queue) -> impl Iterator<Item = ConnectionId> {
+        let needed = &self.lockout.needed;
+        let is_earlier = queue.definition.id.number() < needed.first_later_queue;
+        let period_ms = queue.settings.expires.unwrap_or_default();
+        is_earlier
+            .then_some(&needed.resumed)
+            .into_iter()
+            .flatten()
+            .filter(move |(_, resumed)| resumed.has_waited_within(period_ms))
+            .map(|(connection, _)| *connection)
     }
 
     /// Records that a connection has started or renewed the expiry period of a queue.
@@ -107,7 +153,9 @@ impl Shard {
         let declarers = self.lockout.needed.declarers.get(&id).into_iter().flatten();
         let waited_until = declarers
             .filter(|declarer| declarer.has_renewed || !may_end_wait)
-            .filter_map(|declarer| self.clients.connections.get(&declarer.connection))
+            .map(|declarer| declarer.connection)
+            .chain(self.earlier_declarers(queue))
+            .filter_map(|connection| self.clients.connections.get(&connection))
             .map(|connection| connection.waited_until)
             .max()
             .unwrap_or(0);

@@ -124,6 +124,9 @@ impl<'a> Importer<'a> {
     /// connection has no delivery credit, so nothing is sent to it yet. Its channels are empty.
     fn import_connection(&mut self, cx: &mut Context<'_>, moved: &MovedConnection) {
         let connection = moved.id;
+        if !moved.channels.is_empty() {
+            self.shard.record_resumed_connection(cx.now, connection);
+        }
         let clients = &mut self.shard.clients;
         let user = moved.user.clone();
         clients.open_connection(&self.shard.settings, connection, user, moved.cancel_notify);

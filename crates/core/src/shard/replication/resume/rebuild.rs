@@ -73,6 +73,7 @@ impl Shard {
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
+        self.record_resumed_connection(now, connection);
 
         for (key, channel) in channels_of(connection, state) {
             self.restore_channel(key, channel);
