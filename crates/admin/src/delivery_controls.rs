@@ -15,7 +15,7 @@ pub(crate) fn control_name(control: DeliveryControl) -> &'static str {
 /// Returns a sentence for each setting that removes or refuses messages while the queue is paused.
 pub(crate) fn pause_warnings(queue: &QueueView) -> Vec<String> {
     let outcome = if queue.dead_letter_route().is_some() {
-        "dead-lettered"
+        "dead-lettered, or discarded if no queue receives them"
     } else {
         "discarded"
     };

@@ -179,7 +179,6 @@ impl Session {
         let Self {
             redis_patterns,
             shared_assignments,
-            retained_cursors,
             in_flight,
             awaiting_pubrel,
             awaiting_pubcomp,
@@ -198,6 +197,7 @@ impl Session {
             dropped_offline: _,
             connect_count: _,
             defers_discards: _,
+            retained_cursors: _,
             // An empty queue does not need these; see `can_be_dormant_with_entries`.
             retained_subscription_ids: _,
             in_flight_at_handoff: _,
@@ -206,7 +206,6 @@ impl Session {
         in_flight.is_unused()
             && redis_patterns.is_none()
             && shared_assignments.is_empty()
-            && retained_cursors.is_empty()
             && awaiting_pubrel.is_empty()
             && awaiting_pubcomp.is_empty()
     }

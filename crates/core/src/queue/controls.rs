@@ -67,7 +67,8 @@ impl Queue {
         self.drop_unused_controls();
     }
 
-    fn withholds_new(&self) -> bool {
+    /// Whether the node limits the queue because of its waiting retries.
+    pub(crate) fn withholds_new(&self) -> bool {
         self.controls
             .as_ref()
             .is_some_and(|controls| controls.withholds_new)

@@ -243,8 +243,10 @@ impl Queue {
         let Some(session) = role.session() else {
             return false;
         };
+        // The cursors are kept with the entries.
+        let has_cursors = !session.retained_cursors.is_empty();
         let can_keep_entries = || {
-            index.len() <= entries_max(self.definition.id)
+            index.len() <= entries_max(self.definition.id, has_cursors)
                 && index
                     .head()
                     .is_some_and(|head| session.can_be_dormant_with_entries(head.sequence))
@@ -252,7 +254,7 @@ impl Queue {
         };
         session.is_idle()
             && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
-            && (index.len() == 0 || can_keep_entries())
+            && ((index.len() == 0 && !has_cursors) || can_keep_entries())
             && !index.is_reading_from_disk()
             && consumers.has_no_consumers()
             && message_groups.is_none()

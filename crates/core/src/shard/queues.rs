@@ -87,6 +87,8 @@ pub(crate) struct Queues {
     pub(crate) over_limit: OverLimitQueues,
     /// The queues that have had many waiting retries since they were last measured.
     pub(crate) retrying: BTreeSet<QueueId>,
+    /// Whether the node limits unacknowledged deliveries, because they use up its memory.
+    pub(crate) are_consumers_suspended: bool,
     /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
     /// acknowledged, by the member's session and its entry.
     pub(crate) removed_deliveries: BTreeMap<(QueueId, Sequence), QueueId>,
@@ -124,6 +126,7 @@ impl Queues {
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             retrying: BTreeSet::new(),
+            are_consumers_suspended: false,
             over_limit: OverLimitQueues::default(),
             removed_deliveries: BTreeMap::new(),
             counters: Counters::default(),

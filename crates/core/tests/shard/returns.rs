@@ -1,6 +1,8 @@
 //! Requeued entries: delivery counts, delivery limits and delayed retry, for every queue type.
 
-use menzil_core::{ChannelKey, Command, Effect, Output, Rejection, Request};
+use menzil_core::{
+    ChannelKey, Command, Effect, Output, Rejection, Request, ShardSettings, UnackedUsage,
+};
 use menzil_model::{ConnectionId, DeliveryTag, Escaped, Properties, Value};
 
 use crate::support::{Seen, World, arguments, body_of, key, name};
@@ -332,4 +334,28 @@ fn a_queue_with_too_many_waiting_retries_delivers_only_those() {
     limit_retries(&mut world);
     assert_eq!(world.drain("work").len(), 50);
     assert_eq!(world.shard.count_waiting_retries().count(), 0);
+}
+
+#[test]
+fn most_deliveries_of_a_suspended_consumer_return_without_a_delay() {
+    for (is_suspended, ready_count) in [(false, 0), (true, 2951)] {
+        let mut world = World::with(ShardSettings {
+            credit_bytes: 1 << 30,
+            ..ShardSettings::default()
+        });
+        world.checks_each = false;
+        world.declare_counting("work", &delayed(b"all", 5000, 5000));
+        world.open(key(1, 2));
+        world.consume(key(1, 2), "work", "holder");
+        world.publish_each("work", &["x"; 5000]);
+        let limits = is_suspended.then(|| UnackedUsage::default().into_limits(0));
+        world
+            .shard
+            .limit_unacked(world.now, limits.as_ref(), &mut world.log, &mut Vec::new());
+        world.execute(Command::ChannelClosed(key(1, 2)));
+        for _ in 0..5 {
+            world.tick(1);
+        }
+        assert_eq!(world.shard.queues()[0].ready, ready_count);
+    }
 }

@@ -362,7 +362,8 @@ def test_abandoned_sessions_stop_only_the_new_durable_sessions_of_their_user(nod
         until(lambda: not any(one["connected"] for one in api.get("mqtt/sessions")), "the departure")
         return reason == 0
 
-    assert not all(is_accepted(f"device{number}") for number in range(1000))
+    # Each client returns once, which must not end the count.
+    assert not all(is_accepted(f"device{number // 2}") for number in range(2000))
     assert is_accepted("device0") and is_accepted("brief", bytes(4)) and is_accepted("new", user="ada", password="pw")
     assert node.watermarks()["alarms"] == []
     until(lambda: [one for one in findings(node, "publishers_blocked") if "created and left" in one["text"]])

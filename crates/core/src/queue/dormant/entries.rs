@@ -10,17 +10,21 @@
 
 use std::num::NonZeroU64;
 
+use bytes::Bytes;
 use menzil_model::QueueId;
 use menzil_model::wire::{Reader, Writer as _};
 
 use super::DormantBacklog;
+use crate::mqtt::RetainedDeliveryCursor;
 use crate::queue::index::SavedPages;
 use crate::queue::{ArrivalTimes, Queue, QueueItem};
 
 /// Returns the most entries with which a session can be dormant. It differs between sessions, so that
-/// one broadcast does not enlarge them all at once.
-pub(super) fn entries_max(session: QueueId) -> u64 {
-    1000 + session.0 % 500
+/// one broadcast does not enlarge them all at once. A client that leaves while it gets retained messages
+/// can also have a whole window of unacknowledged ones.
+pub(super) fn entries_max(session: QueueId, has_retained_cursors: bool) -> u64 {
+    let count = if has_retained_cursors { 2000 } else { 1000 };
+    count + session.0 % 500
 }
 
 /// After this many appended entries, the next one rebuilds the queue. That packs the entries, and
@@ -35,6 +39,7 @@ const CHECKPOINT_OVERHEAD_BYTES: u64 = 96;
 pub(super) struct DormantEntries {
     encoded: Vec<u8>,
     long_queue: Option<Box<LongQueue>>,
+    retained_cursors: Option<Box<RetainedCursors>>,
     has_saved_index: bool,
     appended_count: u8,
     count: u16,
@@ -47,6 +52,10 @@ pub(super) struct DormantEntries {
     /// The QoS 0 messages that were dropped while the session was dormant.
     pub(super) dropped_offline: u64,
 }
+
+/// The subscriptions that have further retained messages to get.
+#[derive(Debug)]
+struct RetainedCursors(Vec<(Bytes, RetainedDeliveryCursor)>);
 
 /// The parts of a long queue that would take too long to encode again after each rebuild.
 #[derive(Debug)]
@@ -87,6 +96,10 @@ impl DormantEntries {
             encoded.put_long_string(&block);
         }
         entries.encoded = encoded.as_slice().into();
+        let cursors = std::mem::take(&mut queue.role.session_mut()?.retained_cursors);
+        if !cursors.is_empty() {
+            entries.retained_cursors = Some(Box::new(RetainedCursors(Vec::from_iter(cursors))));
+        }
         Some(entries)
     }
 
@@ -115,11 +128,15 @@ impl DormantEntries {
         }
         if let Some(session) = queue.role.session_mut() {
             session.dropped_offline += self.dropped_offline;
+            if let Some(cursors) = &self.retained_cursors {
+                session.retained_cursors = cursors.0.iter().cloned().collect();
+            }
         }
     }
 
     pub(super) fn has_room(&self, session: QueueId) -> bool {
-        self.appended_count < APPENDED_MAX && u64::from(self.count) < entries_max(session)
+        let count_max = entries_max(session, self.retained_cursors.is_some());
+        self.appended_count < APPENDED_MAX && u64::from(self.count) < count_max
     }
 
     /// Adds an entry that arrived in this second, which requires [`DormantEntries::has_room`].

@@ -129,13 +129,15 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
-        let requeue = DeferredRequeue {
+        let mut requeue = DeferredRequeue {
             sequence: delivery.sequence,
             has_failed: settlement == Settlement::Fail,
             may_delay: settlement != Settlement::Release,
         };
         // Earlier requeues are still deferred, and this one must not overtake them.
         if queue.deferred_requeues.is_some() {
+            // The deliveries of a suspended consumer would take even more memory as waiting retries.
+            requeue.may_delay &= !self.are_consumers_suspended;
             queue.defer_requeue(requeue, now);
             return;
         }
@@ -164,7 +166,8 @@ impl Queues {
                 queue.index.compact_requeued_entries();
                 return false;
             }
-            if let Some((requeue, requested_at)) = queue.take_next_deferred_requeue() {
+            if let Some((mut requeue, requested_at)) = queue.take_next_deferred_requeue() {
+                requeue.may_delay &= !queue.withholds_new();
                 self.requeue_entry(monitoring, requested_at, id, slot, requeue);
             }
         }

@@ -22,10 +22,14 @@ use crate::shard::Shard;
 const DISK_COPIES: u64 = 6;
 /// The approximate memory of a dormant session, of its place in the indexes, and of its entry here.
 const SESSION_MEMORY_BYTES: u64 = 600;
+/// The approximate memory of one level of a topic filter that no other subscription shares.
+const FILTER_LEVEL_BYTES: u64 = 300;
 /// Each checkpoint writes the sessions again, so this much disk space is too much before backlogs are blocked.
 const EARLY_DISK_BYTES_MAX: u64 = 32 << 20;
 /// At `max-bytes`, new sessions may add a tenth of the limit, up to this much.
 const QUOTA_BYTES_MAX: u64 = 16 << 20;
+/// If this many users have left sessions, the user does not tell the cause from other clients.
+const USERS_MAX: usize = 100;
 
 /// The sessions for which new ones are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +44,7 @@ pub struct AbandonedSessions {
 
 #[derive(Debug, Default)]
 pub(super) struct NewSessions {
-    /// Each session with its user and its size, which is `None` until its client has left.
+    /// Each session with its user and its size, which is `None` while its client is connected.
     sessions: BTreeMap<QueueId, (Name, Option<Size>)>,
     by_user: BTreeMap<Name, Size>,
     total: Size,
@@ -66,9 +70,15 @@ impl Size {
         } else {
             0
         };
+        let level_count: usize = session
+            .subscriptions
+            .filters()
+            .map(|filter| filter.split(|byte| *byte == b'/').count())
+            .sum();
+        let fixed_bytes = SESSION_MEMORY_BYTES + level_count as u64 * FILTER_LEVEL_BYTES;
         Some(Self {
             count: 1,
-            memory_bytes: SESSION_MEMORY_BYTES + state_bytes + entry_bytes + queue_bytes,
+            memory_bytes: fixed_bytes + state_bytes + entry_bytes + queue_bytes,
             disk_bytes: state_bytes * DISK_COPIES + entry_bytes,
             quota_bytes: message_bytes(queue) + delayed_will_bytes(queue),
         })
@@ -104,15 +114,18 @@ impl NewSessions {
         }
     }
 
-    fn forget(&mut self, id: QueueId) {
-        let Some((user, Some(size))) = self.sessions.remove(&id) else {
+    fn record_return(&mut self, id: QueueId) {
+        let Some((user, counted)) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let Some(size) = counted.take() else {
             return;
         };
         self.total.combine(size, u64::saturating_sub);
-        if let Some(of_user) = self.by_user.get_mut(&user) {
+        if let Some(of_user) = self.by_user.get_mut(user) {
             of_user.combine(size, u64::saturating_sub);
             if of_user.count == 0 {
-                self.by_user.remove(&user);
+                self.by_user.remove(user);
             }
         }
     }
@@ -151,14 +164,17 @@ impl Blocks {
 
 impl Shard {
     /// Whether this user may create no durable session, because it has at least half of the average
-    /// user's part in the abandoned ones.
+    /// user's part in the abandoned ones, or because ever new users leave them.
     pub(crate) fn refuses_new_session(&self, user: &Name) -> bool {
         let blocks = &self.monitoring.blocks;
         let by_user = &blocks.new_sessions.by_user;
-        let (Some(own), Some(all)) = (by_user.get(user), blocks.abandoned_sessions()) else {
+        let Some(all) = blocks.abandoned_sessions() else {
             return false;
         };
-        own.bytes(all.resource) >= all.bytes / by_user.len() as u64 / 2
+        let has_large_part = by_user
+            .get(user)
+            .is_some_and(|own| own.bytes(all.resource) >= all.bytes / by_user.len() as u64 / 2);
+        has_large_part || by_user.len() >= USERS_MAX
     }
 
     pub(crate) fn record_new_session(&mut self, id: QueueId, user: &Name) {
@@ -178,9 +194,14 @@ impl Shard {
         }
     }
 
-    /// Call this when a session ends or its client returns.
+    pub(crate) fn record_session_return(&mut self, id: QueueId) {
+        self.monitoring.blocks.new_sessions.record_return(id);
+    }
+
     pub(crate) fn forget_new_session(&mut self, id: QueueId) {
-        self.monitoring.blocks.new_sessions.forget(id);
+        let new_sessions = &mut self.monitoring.blocks.new_sessions;
+        new_sessions.record_return(id);
+        new_sessions.sessions.remove(&id);
     }
 }
 

@@ -188,7 +188,7 @@ impl Shard {
         open: &SessionOpen,
     ) -> u64 {
         let state = self.settings.sessions.initial_session_state(open);
-        self.forget_new_session(session_ref.id);
+        self.record_session_return(session_ref.id);
         self.queues.recheck_queued_messages(session_ref);
         self.journal_session_state(cx, session_ref, state)
     }

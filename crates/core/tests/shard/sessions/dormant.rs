@@ -7,7 +7,7 @@ use menzil_model::fact::Content;
 use menzil_model::{Fact, Value};
 use proptest::prelude::*;
 
-use super::{Clients, clean, lasting};
+use super::{Clients, clean, lasting, packet};
 use crate::support::{arguments, name, references_of};
 
 fn compact(shard: &mut Shard) {
@@ -41,6 +41,32 @@ fn a_session_is_dormant_again_once_its_messages_are_acknowledged() {
         compact(&mut clients.world.shard);
         assert_eq!(clients.world.shard.dormant_session_count(), 0);
         clients.puback(10, packet_id);
+    }
+}
+
+#[test]
+fn a_client_that_leaves_during_its_retained_messages_gets_the_rest_from_a_dormant_session() {
+    let mut clients = Clients::new();
+    clients.world.checks_each = false;
+    clients.connect(3, clean());
+    for number in 0..1000 {
+        clients.publish_as(3, 1, &format!("t/{number:04}"), "x", true, None);
+    }
+    clients.leave(3, false);
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe_as(2, "#", 1, 0);
+    clients.leave(2, false);
+    compact(&mut clients.world.shard);
+    assert_eq!(clients.world.shard.dormant_session_count(), 1);
+
+    let mut seen = clients.connect(2, lasting().receives(1));
+    for number in 0..1000 {
+        seen.extend(clients.pass(1));
+        assert!(
+            seen.concat().contains(&format!("t/{number:04}")),
+            "{seen:?}"
+        );
+        seen = clients.puback(2, packet(&seen));
     }
 }
 
