@@ -112,6 +112,12 @@ pub fn sqlite_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("collections")
 }
 
+/// Returns the size of a virtual host's SQLite file, or 0 if it has none.
+fn sqlite_file_bytes(data_dir: &Path, vhost: &Name) -> u64 {
+    let name = Store::sqlite_file_name(&text_of(vhost.as_bytes()));
+    std::fs::metadata(sqlite_directory(data_dir).join(name)).map_or(0, |metadata| metadata.len())
+}
+
 /// Returns the store, SQLite or PostgreSQL, that the settings select. The call neither connects nor
 /// creates anything.
 pub fn store_of(settings: &Settings) -> Result<Store, String> {
@@ -137,6 +143,9 @@ impl Ingest {
         });
         if let Some(cluster) = &node.cluster {
             cluster::service::serve(&ingest, cluster);
+            node.alarms
+                .measure_collections
+                .get_or_init(|| sqlite_file_bytes);
         }
         ingest
     }

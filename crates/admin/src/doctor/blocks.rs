@@ -113,10 +113,11 @@ fn session_finding(vhost: &Name, sessions: AbandonedSessions) -> Finding {
         format_size(sessions.bytes)
     );
     let fix = format!(
-        "`menzil ctl list_mqtt_sessions{}` shows the sessions. Give their clients fixed identifiers \
-         or clean sessions, and delete the unused sessions, which deletes their messages. \
-         `mqtt_session_expiry_max` makes future ones expire.",
-        vhost_option(vhost)
+        "`menzil ctl list_mqtt_sessions{option}` shows the sessions. Give their clients fixed \
+         identifiers or clean sessions. `menzil ctl delete_mqtt_sessions{option} --away-seconds N` \
+         deletes the unused ones with their messages, and `mqtt_session_expiry_max` makes future \
+         ones expire.",
+        option = vhost_option(vhost)
     );
     Finding::new(Kind::PublishersBlocked, "new MQTT sessions", text, fix).serious_if(true)
 }

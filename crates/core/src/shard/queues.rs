@@ -87,8 +87,8 @@ pub(crate) struct Queues {
     pub(crate) over_limit: OverLimitQueues,
     /// The queues that have had many waiting retries since they were last measured.
     pub(crate) retrying: BTreeSet<QueueId>,
-    /// Whether the node limits unacknowledged deliveries, because they use up its memory.
-    pub(crate) are_consumers_suspended: bool,
+    /// The unacknowledged deliveries at which a queue's consumers are suspended, or `u64::MAX`.
+    pub(crate) suspension_count: u64,
     /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
     /// acknowledged, by the member's session and its entry.
     pub(crate) removed_deliveries: BTreeMap<(QueueId, Sequence), QueueId>,
@@ -126,7 +126,7 @@ impl Queues {
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             retrying: BTreeSet::new(),
-            are_consumers_suspended: false,
+            suspension_count: u64::MAX,
             over_limit: OverLimitQueues::default(),
             removed_deliveries: BTreeMap::new(),
             counters: Counters::default(),

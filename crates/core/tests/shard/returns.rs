@@ -347,7 +347,7 @@ fn most_deliveries_of_a_suspended_consumer_return_without_a_delay() {
         world.declare_counting("work", &delayed(b"all", 5000, 5000));
         world.open(key(1, 2));
         world.consume(key(1, 2), "work", "holder");
-        world.publish_each("work", &["x"; 5000]);
+        world.publish_each("work", &vec!["x"; 5000]);
         let limits = is_suspended.then(|| UnackedUsage::default().into_limits(0));
         world
             .shard
@@ -357,5 +357,9 @@ fn most_deliveries_of_a_suspended_consumer_return_without_a_delay() {
             world.tick(1);
         }
         assert_eq!(world.shard.queues()[0].ready, ready_count);
+        if is_suspended {
+            let failure_count = world.take_counted("work").unwrap().counts.unwrap().0;
+            assert_eq!(failure_count, 0);
+        }
     }
 }

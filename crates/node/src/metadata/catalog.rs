@@ -80,7 +80,7 @@ pub struct Catalog {
     pub silences: Section<2, Value>,
     /// The backlogs of each virtual host that are blocked for disk space outside their messages.
     pub(crate) blocked_backlogs: Section<1, Vec<StoredBlock>>,
-    /// The virtual hosts that have grown since they reached `max-bytes`.
+    /// The last block of each virtual host that has grown after it reached `max-bytes`.
     pub(crate) quota_blocks: Section<1, StoredQuotaBlock>,
     /// The disk space of the members, by [`cluster::node_key`].
     pub(crate) member_disks: Section<1, MemberDisk>,

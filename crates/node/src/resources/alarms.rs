@@ -14,6 +14,8 @@ mod held;
 mod trim;
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -22,6 +24,7 @@ use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
 use menzil_cluster::NodeId;
 use menzil_core::{Pressure, Stage, Weights};
+use menzil_model::Name;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -142,6 +145,10 @@ pub struct Alarms {
     pub(crate) replica_pressure: Mutex<BTreeMap<NodeId, ReplicaPressure>>,
     /// The stage that the disk of each member that is down or behind will have once it has caught up.
     pub(crate) estimated_disks: Mutex<BTreeMap<NodeId, Stage>>,
+    /// Returns the size of a virtual host's SQLite file in a data directory. The crate that owns those
+    /// files sets it.
+    #[doc(hidden)]
+    pub measure_collections: OnceLock<MeasureCollections>,
     /// These are dropped when the other nodes have applied this node's next report.
     pub(crate) report_waiters: Mutex<Vec<oneshot::Sender<()>>>,
     /// The number of snapshots that this node is sending.
@@ -157,6 +164,8 @@ pub struct Alarms {
     /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub log_limiter: RateLimiter,
 }
+
+type MeasureCollections = fn(&Path, &Name) -> u64;
 
 /// What another node has reported about its disk and memory.
 pub(crate) struct ReplicaPressure {
@@ -184,6 +193,7 @@ impl Alarms {
             known_weights: Mutex::default(),
             replica_pressure: Mutex::default(),
             estimated_disks: Mutex::default(),
+            measure_collections: OnceLock::new(),
             report_waiters: Mutex::default(),
             snapshot_count: AtomicU32::new(0),
             own_charge_factor: AtomicU64::new(0),

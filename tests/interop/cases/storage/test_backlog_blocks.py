@@ -372,6 +372,21 @@ def test_abandoned_sessions_stop_only_the_new_durable_sessions_of_their_user(nod
     assert is_accepted("another")
 
 
+def test_sessions_that_replace_old_ones_do_not_count_as_abandoned(node):
+    def connect(client_id):
+        client = node.mqtt(client_id, level=5, clean=True, properties=b"\x11" + (3600).to_bytes(4, "big"))
+        client.subscribe((f"{client_id}/{'x' * 50_000}", 1))
+        client.disconnect()
+
+    for number in range(20):
+        connect(f"device{number}")
+    leave_headroom(node, 128, 40)
+    until(lambda: findings(node, "low_limit"))
+    for number in range(20):
+        connect(f"device{number}")
+    connect("new")
+
+
 def test_only_the_client_of_a_blocked_session_may_bring_a_large_will_for_it(node):
     backend = node.mqtt("backend", clean=False)
     backend.subscribe(("dev/#", 1))
@@ -670,6 +685,27 @@ def test_a_small_follower_that_is_down_keeps_the_space_to_catch_up(tmp_path, res
         leader.ctl("move_leader", small.name)
         until(lambda: cluster.leader() is small, "the new leader")
         assert ready_count(Publisher(small).conn, 1, "q") >= count
+        assert small.api().get("watermarks")["alarms"] == []
+
+
+def test_a_collection_stays_blocked_while_a_small_follower_copies_it(tmp_path):
+    body = json.dumps({"text": "x" * len(BODY)}).encode()
+    with SmallDisks(tmp_path, [600, 600, 160], ["segment_bytes=4 MiB", "disk_free_limit=32 MiB"]) as cluster:
+        leader, _, small = cluster
+        put_rule(leader, "readings", topic="t")
+        until(lambda: knows_disk_below(leader, 128 * MIB), "the stored report")
+        small.stop()
+        until(lambda: not all(one["running"] for one in leader.status()["nodes"]), "the member to be missed")
+
+        def wait_until_stored(count):
+            until(lambda: [one["count"] for one in leader.api().get("collections/%2F")] == [count], "the document")
+
+        conn = Publisher(leader).conn
+        assert "collection 'readings'" in flood(conn, "amq.topic", "t", body, wait_until_stored)[0]
+        small.start()
+        cluster.wait_until_replicated()
+        until(lambda: sum(path.stat().st_size for path in small.data.glob("collections/*")) > 32 * MIB, "the copy")
+        assert conn.drain(1) == [], "the block has ended"
         assert small.api().get("watermarks")["alarms"] == []
 
 

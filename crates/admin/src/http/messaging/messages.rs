@@ -252,8 +252,8 @@ fn check_not_limited(queue: &QueueView) -> Result<(), ApiError> {
             StatusCode::CONFLICT,
             "deliveries_limited",
             format_args!(
-                "the queue has messages, but its {} allows no delivery now; try again later, or \
-                 peek at them or move them instead",
+                "the queue has messages, but the control {} allows no delivery now; try again later, \
+                 or peek at them or move them instead",
                 control_name(control)
             ),
         )),

@@ -19,6 +19,7 @@ use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
 use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::QueueRef;
+use crate::shard::queues::length_limit::REQUEUES_PER_CALL;
 use crate::shard::{DiscardReason, Queues, Shard};
 
 /// The most entries that become ready after their retry delay in one call into the shard.
@@ -44,6 +45,15 @@ impl DelayedRetry {
         };
         let delay = self.min.saturating_mul(u64::from(failure_count.max(1)));
         is_delayed.then(|| self.max.map_or(delay, |max| delay.min(max)))
+    }
+}
+
+/// A requeue that loses its delay is no failure, or the message would reach its delivery limit early.
+fn skip_retry_delay(queue: &Queue, requeue: &mut DeferredRequeue) {
+    let retry = &queue.settings.delayed_retry;
+    if retry.retry_delay_ms(0, requeue.has_failed).is_some() {
+        requeue.may_delay = false;
+        requeue.has_failed = false;
     }
 }
 
@@ -137,7 +147,10 @@ impl Queues {
         // Earlier requeues are still deferred, and this one must not overtake them.
         if queue.deferred_requeues.is_some() {
             // The deliveries of a suspended consumer would take even more memory as waiting retries.
-            requeue.may_delay &= !self.are_consumers_suspended;
+            let held_count = queue.index.unsettled_count() + REQUEUES_PER_CALL as u64;
+            if held_count >= self.suspension_count {
+                skip_retry_delay(queue, &mut requeue);
+            }
             queue.defer_requeue(requeue, now);
             return;
         }
@@ -167,7 +180,9 @@ impl Queues {
                 return false;
             }
             if let Some((mut requeue, requested_at)) = queue.take_next_deferred_requeue() {
-                requeue.may_delay &= !queue.withholds_new();
+                if queue.withholds_new() {
+                    skip_retry_delay(queue, &mut requeue);
+                }
                 self.requeue_entry(monitoring, requested_at, id, slot, requeue);
             }
         }

@@ -45,7 +45,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         self.clients.unacked_holder_max = limits.map(|limits| limits.holder_max);
-        self.queues.are_consumers_suspended = limits.is_some();
+        self.queues.suspension_count = limits.map_or(u64::MAX, |limits| limits.holder_max);
         self.clients.limit_consumers(&mut self.queues, limits);
         self.limit_sessions(limits.map_or(u64::MAX, |limits| limits.holder_max));
         self.process_pending_work(&mut Context { now, log, effects });

@@ -177,6 +177,11 @@ impl Shard {
         has_large_part || by_user.len() >= USERS_MAX
     }
 
+    pub(crate) fn is_new_session(&self, id: QueueId) -> bool {
+        let new_sessions = &self.monitoring.blocks.new_sessions;
+        new_sessions.sessions.contains_key(&id)
+    }
+
     pub(crate) fn record_new_session(&mut self, id: QueueId, user: &Name) {
         let blocks = &mut self.monitoring.blocks;
         if blocks.is_short_of_space() {

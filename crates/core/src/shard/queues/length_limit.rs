@@ -20,7 +20,7 @@ use crate::shard::publish::PendingEntries;
 use crate::shard::{Queues, Shard};
 
 /// The maximum number of deliveries requeued in one call.
-const REQUEUES_PER_CALL: usize = 2048;
+pub(crate) const REQUEUES_PER_CALL: usize = 2048;
 
 /// The state of a queue whose limit is being enforced after a requeue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

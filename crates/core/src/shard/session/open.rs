@@ -41,7 +41,10 @@ impl Shard {
         let cancel_notify = false;
         self.clients
             .open_connection(&self.settings, connection, open.user.clone(), cancel_notify);
-        if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
+        let previous = self.sessions.clients.get(&open.client_id).copied();
+        // A session that replaces an old one takes no further space.
+        let is_new = previous.is_none_or(|id| self.is_new_session(id));
+        if let Some(id) = previous {
             self.take_over_session(cx, id, open);
         }
 
@@ -55,6 +58,10 @@ impl Shard {
         let Some((session_ref, after)) = opened else {
             return;
         };
+
+        if is_new && present.is_none() && self.queues.is_session_durable(session_ref) {
+            self.record_new_session(session_ref.id, &open.user);
+        }
 
         // The client has returned, so its session no longer needs a hold, which protects a session
         // from expiry.
@@ -216,9 +223,6 @@ impl Shard {
         });
         let after = self.journal_and_apply(cx, Fact::Group(facts.to_vec()), is_written);
         let slot = self.queues.by_id.slot_of(&id)?;
-        if durable {
-            self.record_new_session(id, &open.user);
-        }
         Some((QueueRef { id, slot }, after))
     }
 

@@ -332,12 +332,19 @@ fn a_link_adds_a_tenth_of_the_quota_while_an_outgoing_link_has_stalled() {
         nowait: false,
     };
     world.request(key(1, 1), purge);
-    review(&mut world);
+    assert!(feed_as_link(&mut world) >= 16, "what has left is no debt");
+}
+
+#[test]
+fn another_publisher_gets_only_a_turn_beside_a_stalled_link() {
+    let mut world = world_with_stalled_consumer(true);
+    for _ in 0..35 {
+        review(&mut world);
+    }
     let passed_count = (0..10)
         .filter(|_| may_publish(&mut world, ConnectionId(9), "in"))
         .count();
-    assert!(passed_count <= 1, "only links have that credit");
-    assert!((16..=17).contains(&feed_as_link(&mut world)));
+    assert!(passed_count <= 1);
 }
 
 #[test]

@@ -225,6 +225,8 @@ pub(crate) struct MemberDisk {
     pub(crate) headroom_bytes: u64,
     /// The headroom at which the member begins to throttle publishers.
     pub(crate) margin_bytes: u64,
+    /// Identifies the replicas that other members lacked. A change outdates the entry.
+    pub(crate) placement_digest: u64,
     /// For each other member, the size of the data that both stored.
     pub(crate) shared_bytes: BTreeMap<NodeId, u64>,
 }

@@ -32,8 +32,32 @@ const IGNORED_CHANGE_BYTES: u64 = 1 << 20;
 pub(super) struct Absences(BTreeMap<NodeId, Absence>);
 
 struct Absence {
-    began_at: Instant,
+    has_returned: bool,
+    /// When the member went away, or when it returned.
+    changed_at: Instant,
     stage: Stage,
+}
+
+impl Absence {
+    /// Returns `None` once the member needs no estimate. It copies SQLite collections only after it
+    /// has caught up with the log, so with those its estimate continues.
+    fn update(node: &Node, previous: Option<Self>, is_away: bool) -> Option<Self> {
+        let stage = match previous {
+            Some(absence) if is_away && !absence.has_returned => return Some(absence),
+            Some(absence) if !is_away && absence.has_returned => {
+                return (absence.changed_at.elapsed() < ABSENCE_MAX).then_some(absence);
+            }
+            Some(absence) if is_away || collection_bytes(node) > 0 => absence.stage,
+            // Blocks from before this node's start end only at the usual margin.
+            None if is_away => Stage::Throttling,
+            Some(_) | None => return None,
+        };
+        Some(Self {
+            has_returned: !is_away,
+            changed_at: Instant::now(),
+            stage,
+        })
+    }
 }
 
 impl Absences {
@@ -50,14 +74,10 @@ impl Absences {
             let id = member.peer.id;
             if let Some(disk) = catalog.member_disks.get(key.each_ref())
                 && let Some(earlier_bytes) = disk.shared_bytes.get(&cluster.local_id())
-                && is_down_or_behind(&view, id)
+                && let Some(mut absence) =
+                    Absence::update(node, previous.remove(&id), is_down_or_behind(&view, id))
             {
-                let mut absence = previous.remove(&id).unwrap_or_else(|| Absence {
-                    began_at: Instant::now(),
-                    // Blocks from before this node's start end only at the usual margin.
-                    stage: Stage::Throttling,
-                });
-                absence.stage = if absence.began_at.elapsed() < ABSENCE_MAX {
+                absence.stage = if absence.changed_at.elapsed() < ABSENCE_MAX {
                     let headroom_bytes = (disk.headroom_bytes + earlier_bytes)
                         .saturating_sub(shared_bytes(node, &catalog, id));
                     Margins::from_disk_margin(disk.margin_bytes)
@@ -81,22 +101,25 @@ fn is_down_or_behind(view: &View, id: NodeId) -> bool {
             .any(|claim| claim.lagging_members.contains(&id))
 }
 
-/// Returns the size of this node's data that the other member stores too. Collections count only if
-/// both have the same virtual hosts. Blocks the thread.
+/// Returns the size of this node's data that the other member stores too. Blocks the thread.
 fn shared_bytes(node: &Node, catalog: &Catalog, other: NodeId) -> u64 {
     let Some(cluster) = &node.cluster else {
         return 0;
     };
-    let groups = || catalog.groups.iter().map(|(_, group)| group);
+    let groups = || catalog.groups.iter();
     let is_local = |group: &Group| group.voters.contains(&cluster.local_id());
-    if groups().all(|group| is_local(group) == group.voters.contains(&other)) {
+    if groups().all(|(_, group)| is_local(group) == group.voters.contains(&other)) {
         return data_bytes(node);
     }
+    let measure_collections = node.alarms.measure_collections.get();
     groups()
-        .filter(|group| is_local(group) && group.voters.contains(&other))
-        // Locating fact 0 yields the journal shard that stores the group.
-        .filter_map(|group| cluster.engine().locate_fact(GroupId(group.id), 0))
-        .map(|location| node.journal.shard_bytes(location.shard).live)
+        .filter(|(_, group)| is_local(group) && group.voters.contains(&other))
+        .map(|([vhost], group)| {
+            // Locating fact 0 yields the journal shard that stores the group.
+            let location = cluster.engine().locate_fact(GroupId(group.id), 0);
+            location.map_or(0, |location| node.journal.shard_bytes(location.shard).live)
+                + measure_collections.map_or(0, |measure| measure(&node.settings.data_dir, vhost))
+        })
         .sum()
 }
 
@@ -104,15 +127,19 @@ fn shared_bytes(node: &Node, catalog: &Catalog, other: NodeId) -> u64 {
 fn data_bytes(node: &Node) -> u64 {
     let segments = node.journal.segments();
     let record_bytes: u64 = segments.iter().map(|file| file.live_bytes).sum();
+    record_bytes + collection_bytes(node)
+}
+
+/// Returns the size of this node's SQLite files. Blocks the thread.
+fn collection_bytes(node: &Node) -> u64 {
     // The directory exists only if the node has stored collections in SQLite.
     let files = std::fs::read_dir(node.settings.data_dir.join("collections"));
-    let collection_bytes: u64 = files
+    files
         .into_iter()
         .flatten()
         .filter_map(|file| file.and_then(|file| file.metadata()).ok())
         .map(|metadata| metadata.len())
-        .sum();
-    record_bytes + collection_bytes
+        .sum()
 }
 
 /// Keeps this node's entry up to date until the server stops.
@@ -154,10 +181,26 @@ fn is_entry_outdated(node: &Node, key: &[Name; 1]) -> bool {
             let has_changed = !acceptable.contains(&entry.headroom_bytes)
                 && entry.headroom_bytes.abs_diff(bytes) > IGNORED_CHANGE_BYTES;
             has_changed
+                || entry.placement_digest != placement_digest(&catalog, key)
                 || other_members(&catalog, key).any(|id| !entry.shared_bytes.contains_key(&id))
         }
         (entry, bytes) => entry.is_some() != bytes.is_some(),
     }
+}
+
+/// Returns a number that changes with the members that lack a replica of this node's virtual hosts.
+fn placement_digest(catalog: &Catalog, own_key: &[Name; 1]) -> u64 {
+    let Some(own) = catalog.members.get(own_key.each_ref()) else {
+        return 0;
+    };
+    catalog
+        .groups
+        .iter()
+        .filter(|(_, group)| group.voters.contains(&own.peer.id))
+        .flat_map(|(_, group)| {
+            other_members(catalog, own_key).filter(|id| !group.voters.contains(id))
+        })
+        .fold(0, u64::wrapping_add)
 }
 
 fn other_members(catalog: &Catalog, own_key: &[Name; 1]) -> impl Iterator<Item = NodeId> {
@@ -177,6 +220,7 @@ fn store(node: &Node, key: [Name; 1]) {
     let entry = counted_headroom_bytes(node).map(|headroom_bytes| MemberDisk {
         headroom_bytes,
         margin_bytes: disk_throttling_margin(node),
+        placement_digest: placement_digest(&catalog, &key),
         shared_bytes: other_members(&catalog, &key)
             .map(|id| (id, shared_bytes(node, &catalog, id)))
             .collect(),

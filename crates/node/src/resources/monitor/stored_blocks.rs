@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use menzil_core::{IndirectCause, QuotaBlock, QuotaUsage, Stage, Weights};
+use menzil_core::{IndirectCause, QuotaBlock, Stage, Weights};
 use menzil_model::{Name, QueueId};
 
 use super::replica_pressure::apply_pressure;
@@ -67,7 +67,8 @@ pub(super) fn restore(node: &Node, shard: &ShardDriver) {
 /// Keeps the catalog up to date until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     while let Some(timer_guard) = node.wait_for_next_run(CHECK_INTERVAL).await {
-        if !has_entries(&node) && !node.alarms.is_throttling.load(Ordering::Relaxed) {
+        let has_entries = node.catalog.read().blocked_backlogs.iter().len() > 0;
+        if !has_entries && !node.alarms.is_throttling.load(Ordering::Relaxed) {
             continue;
         }
         drop(timer_guard);
@@ -81,11 +82,6 @@ pub(crate) async fn watch(node: Arc<Node>) {
             round.await.ok();
         }
     }
-}
-
-fn has_entries(node: &Node) -> bool {
-    let catalog = node.catalog.read();
-    catalog.blocked_backlogs.iter().len() + catalog.quota_blocks.iter().len() > 0
 }
 
 /// Blocks the thread. After a failure, the next round tries again.
@@ -127,29 +123,23 @@ fn store(node: &Node) {
     });
 }
 
+/// An entry outlasts its block, because a shard that is being moved can seem to have none. That does no
+/// harm, as long as the entry's size is not below that of the next block.
 fn find_quota_update(node: &Node, shard: &ShardDriver) -> Option<Update<StoredQuotaBlock>> {
     let stored = node.catalog.read().quota_blocks.get([&shard.name]).copied();
-    let entry = match shard.block_report().quota {
-        Some(QuotaUsage {
-            block: Some(block),
-            used_bytes,
-            ..
-        }) => {
-            // An earlier entry does no harm, because the lower of two sizes applies.
-            if used_bytes < block.start_bytes + STORED_GROWTH_BYTES_MIN {
-                return None;
-            }
-            Some(StoredQuotaBlock {
-                bytes_max: block.bytes_max,
-                start_bytes: block.start_bytes,
-                has_link_debt: block.has_link_debt,
-            })
-        }
-        Some(_) | None => None,
+    let usage = shard.block_report().quota?;
+    let block = usage.block?;
+    let entry = StoredQuotaBlock {
+        bytes_max: block.bytes_max,
+        start_bytes: block.start_bytes,
+        has_link_debt: block.has_link_debt,
     };
-    (entry != stored).then(|| Update {
+    let has_grown = usage.used_bytes >= block.start_bytes + STORED_GROWTH_BYTES_MIN;
+    let is_too_low = stored
+        .is_some_and(|stored| stored.start_bytes + STORED_GROWTH_BYTES_MIN < block.start_bytes);
+    ((has_grown || is_too_low) && stored != Some(entry)).then(|| Update {
         vhost: shard.name.clone(),
-        entry,
+        entry: Some(entry),
     })
 }
 

@@ -60,7 +60,7 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
     let total: u64 = counts.iter().sum();
     let is_limiting = is_short && total > budget;
     let count_max = if is_limiting {
-        budget / counts.len() as u64
+        fair_share(counts, budget)
     } else {
         u64::MAX
     };
@@ -75,6 +75,20 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
             &[("waiting_retries", &total)],
         );
     }
+}
+
+/// Returns the largest count to which all could be cut so that they fit in the budget. Small ones leave
+/// the rest of their share to the others.
+fn fair_share(mut counts: Vec<u64>, mut budget: u64) -> u64 {
+    counts.sort_unstable();
+    for (index, count) in counts.iter().enumerate() {
+        let share = budget / (counts.len() - index) as u64;
+        if *count > share {
+            return share;
+        }
+        budget -= count;
+    }
+    u64::MAX
 }
 
 fn limit_consumers(node: &Node, usage: &ResourceUsage) {
@@ -117,5 +131,19 @@ fn limit_consumers(node: &Node, usage: &ResourceUsage) {
              messages get no more until they acknowledge; `menzil doctor` names them",
             &[("unacknowledged", &deliveries)],
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_largest_queues_exceed_their_share() {
+        let mut counts = vec![110; 100];
+        counts.extend([700, 300_000]);
+        assert_eq!(fair_share(counts, 65_000), 53_300);
+        assert_eq!(fair_share(vec![900; 100], 65_000), 650);
+        assert_eq!(fair_share(vec![100, 200], 65_000), u64::MAX);
     }
 }
