@@ -688,27 +688,6 @@ def test_a_small_follower_that_is_down_keeps_the_space_to_catch_up(tmp_path, res
         assert small.api().get("watermarks")["alarms"] == []
 
 
-def test_a_collection_stays_blocked_while_a_small_follower_copies_it(tmp_path):
-    body = json.dumps({"text": "x" * len(BODY)}).encode()
-    with SmallDisks(tmp_path, [600, 600, 160], ["segment_bytes=4 MiB", "disk_free_limit=32 MiB"]) as cluster:
-        leader, _, small = cluster
-        put_rule(leader, "readings", topic="t")
-        until(lambda: knows_disk_below(leader, 128 * MIB), "the stored report")
-        small.stop()
-        until(lambda: not all(one["running"] for one in leader.status()["nodes"]), "the member to be missed")
-
-        def wait_until_stored(count):
-            until(lambda: [one["count"] for one in leader.api().get("collections/%2F")] == [count], "the document")
-
-        conn = Publisher(leader).conn
-        assert "collection 'readings'" in flood(conn, "amq.topic", "t", body, wait_until_stored)[0]
-        small.start()
-        cluster.wait_until_replicated()
-        until(lambda: sum(path.stat().st_size for path in small.data.glob("collections/*")) > 32 * MIB, "the copy")
-        assert conn.drain(1) == [], "the block has ended"
-        assert small.api().get("watermarks")["alarms"] == []
-
-
 def test_a_purge_makes_room_for_a_follower_that_is_down(tmp_path):
     with SmallDisks(tmp_path, [400, 400, 160], ["segment_bytes=4 MiB", "disk_free_limit=32 MiB"]) as cluster:
         leader, _, small = cluster

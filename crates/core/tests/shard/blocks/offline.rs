@@ -1,5 +1,7 @@
 //! Many offline MQTT sessions, which are blocked as one backlog.
 
+use menzil_core::Pressure;
+
 use super::{KIB, LOW_DISK, blocked, review, world_with};
 use crate::blocked_routes::is_blocked_with;
 use crate::sessions::{Clients, clean, lasting};
@@ -12,7 +14,7 @@ const SESSION_COUNT: u64 = 3000;
 /// Each session subscribes to its own number and to `all`. The session `other` has only its own topic.
 fn offline_fleet() -> Clients {
     let mut clients = Clients {
-        world: world_with(&[], LOW_DISK),
+        world: world_with(&[], Pressure::default()),
     };
     for number in 0..=SESSION_COUNT {
         let is_other = number == SESSION_COUNT;
@@ -30,6 +32,7 @@ fn offline_fleet() -> Clients {
         clients.leave(client, false);
     }
     clients.connect(PUBLISHER, clean());
+    clients.world.shard.set_pressure(LOW_DISK);
     clients
 }
 

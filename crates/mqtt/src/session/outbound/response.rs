@@ -254,7 +254,8 @@ pub(super) fn encode_conn_ack(
 /// unavailable in earlier versions (MQTT 3.1.1 §3.2.2.3).
 pub(super) fn conn_ack_disk_full(version: Version, packet_bytes_max: u32) -> Vec<u8> {
     const SERVER_UNAVAILABLE: u8 = 3;
-    const TEXT: &[u8] = b"no space is left: retry later, or without session expiry and will";
+    const TEXT: &[u8] =
+        b"the disk is full, or space is short: retry later, or without session expiry and will";
     let mut properties = PropertyList::default();
     let code = if version.is_5() {
         properties.push(Property::Text(PropertyId::ReasonString, TEXT));

@@ -41,13 +41,17 @@ struct Absence {
 impl Absence {
     /// Returns `None` once the member needs no estimate. It copies SQLite collections only after it
     /// has caught up with the log, so with those its estimate continues.
-    fn update(node: &Node, previous: Option<Self>, is_away: bool) -> Option<Self> {
+    fn update(
+        previous: Option<Self>,
+        is_away: bool,
+        has_collections: impl FnOnce() -> bool,
+    ) -> Option<Self> {
         let stage = match previous {
             Some(absence) if is_away && !absence.has_returned => return Some(absence),
             Some(absence) if !is_away && absence.has_returned => {
                 return (absence.changed_at.elapsed() < ABSENCE_MAX).then_some(absence);
             }
-            Some(absence) if is_away || collection_bytes(node) > 0 => absence.stage,
+            Some(absence) if is_away || has_collections() => absence.stage,
             // Blocks from before this node's start end only at the usual margin.
             None if is_away => Stage::Throttling,
             Some(_) | None => return None,
@@ -70,12 +74,16 @@ impl Absences {
         let view = cluster.view();
         let catalog = node.catalog.read().clone();
         let mut previous = std::mem::take(&mut self.0);
+        let has_collections = || collection_bytes(node) > 0;
         for (key, member) in catalog.members.iter() {
             let id = member.peer.id;
             if let Some(disk) = catalog.member_disks.get(key.each_ref())
                 && let Some(earlier_bytes) = disk.shared_bytes.get(&cluster.local_id())
-                && let Some(mut absence) =
-                    Absence::update(node, previous.remove(&id), is_down_or_behind(&view, id))
+                && let Some(mut absence) = Absence::update(
+                    previous.remove(&id),
+                    is_down_or_behind(&view, id),
+                    has_collections,
+                )
             {
                 absence.stage = if absence.changed_at.elapsed() < ABSENCE_MAX {
                     let headroom_bytes = (disk.headroom_bytes + earlier_bytes)
@@ -233,4 +241,21 @@ fn store(node: &Node, key: [Name; 1]) {
             None => section.remove(key),
         })
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_outlasts_an_absence_only_with_collections() {
+        for has_collections in [false, true] {
+            let update = |previous, is_away| Absence::update(previous, is_away, || has_collections);
+            assert!(update(None, false).is_none());
+            let away = update(update(None, true), true);
+            assert!(away.is_some());
+            let returned = update(update(away, false), false);
+            assert_eq!(returned.is_some(), has_collections);
+        }
+    }
 }
