@@ -198,8 +198,8 @@ impl Session {
             connect_count: _,
             defers_discards: _,
             retained_cursors: _,
-            // An empty queue does not need these; see `can_be_dormant_with_entries`.
             retained_subscription_ids: _,
+            // An empty queue does not need these; see `can_be_dormant_with_entries`.
             in_flight_at_handoff: _,
             route: _,
         } = self;
@@ -210,14 +210,9 @@ impl Session {
             && awaiting_pubcomp.is_empty()
     }
 
-    /// Whether an idle session may become dormant although it has entries, from `head` onward.
-    pub(crate) fn can_be_dormant_with_entries(&self, head: Sequence) -> bool {
-        self.connection.is_none()
-            && self.in_flight_at_handoff.is_empty()
-            && self
-                .retained_subscription_ids
-                .iter()
-                .all(|(sequences, _)| sequences.end <= head)
+    /// Whether an idle session may become dormant although it has entries.
+    pub(crate) fn can_be_dormant_with_entries(&self) -> bool {
+        self.connection.is_none() && self.in_flight_at_handoff.is_empty()
     }
 
     /// Passes each number and flag that a dormant session keeps to `visit`. The visitor may read or

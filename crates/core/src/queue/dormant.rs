@@ -247,9 +247,8 @@ impl Queue {
         let has_cursors = !session.retained_cursors.is_empty();
         let can_keep_entries = || {
             index.len() <= entries_max(self.definition.id, has_cursors)
-                && index
-                    .head()
-                    .is_some_and(|head| session.can_be_dormant_with_entries(head.sequence))
+                && index.head().is_some()
+                && session.can_be_dormant_with_entries()
                 && index.can_be_saved()
         };
         session.is_idle()

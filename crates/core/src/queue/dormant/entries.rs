@@ -9,10 +9,11 @@
 //! `queue::index::dormant` defines `index` and `row`. Invariant: every entry is ready and durable.
 
 use std::num::NonZeroU64;
+use std::ops::Range;
 
 use bytes::Bytes;
-use menzil_model::QueueId;
 use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{QueueId, Sequence};
 
 use super::DormantBacklog;
 use crate::mqtt::RetainedDeliveryCursor;
@@ -39,7 +40,7 @@ const CHECKPOINT_OVERHEAD_BYTES: u64 = 96;
 pub(super) struct DormantEntries {
     encoded: Vec<u8>,
     long_queue: Option<Box<LongQueue>>,
-    retained_cursors: Option<Box<RetainedCursors>>,
+    retained: Option<Box<RetainedProgress>>,
     has_saved_index: bool,
     appended_count: u8,
     count: u16,
@@ -53,9 +54,14 @@ pub(super) struct DormantEntries {
     pub(super) dropped_offline: u64,
 }
 
-/// The subscriptions that have further retained messages to get.
+/// What a session needs if its client has left before it had all retained messages.
 #[derive(Debug)]
-struct RetainedCursors(Vec<(Bytes, RetainedDeliveryCursor)>);
+struct RetainedProgress {
+    /// The subscriptions that have further retained messages to get.
+    cursors: Vec<(Bytes, RetainedDeliveryCursor)>,
+    /// The subscription identifiers of those that are waiting.
+    subscription_ids: Vec<(Range<Sequence>, u32)>,
+}
 
 /// The parts of a long queue that would take too long to encode again after each rebuild.
 #[derive(Debug)]
@@ -68,9 +74,7 @@ impl DormantEntries {
     /// Takes the entries of a queue that the caller then drops. Returns `None` if there are none.
     pub(super) fn take_from(queue: &mut Queue) -> Option<Box<Self>> {
         let index = &mut queue.index;
-        if index.len() == 0 {
-            return None;
-        }
+        let head = index.head()?.sequence;
         let mut entries = Box::new(Self {
             has_saved_index: true,
             count: index.len().try_into().unwrap_or(u16::MAX),
@@ -96,9 +100,17 @@ impl DormantEntries {
             encoded.put_long_string(&block);
         }
         entries.encoded = encoded.as_slice().into();
-        let cursors = std::mem::take(&mut queue.role.session_mut()?.retained_cursors);
-        if !cursors.is_empty() {
-            entries.retained_cursors = Some(Box::new(RetainedCursors(Vec::from_iter(cursors))));
+
+        let session = queue.role.session_mut()?;
+        let mut retained = RetainedProgress {
+            cursors: Vec::from_iter(std::mem::take(&mut session.retained_cursors)),
+            subscription_ids: std::mem::take(&mut session.retained_subscription_ids),
+        };
+        retained
+            .subscription_ids
+            .retain(|(sequences, _)| sequences.end > head);
+        if !retained.cursors.is_empty() || !retained.subscription_ids.is_empty() {
+            entries.retained = Some(Box::new(retained));
         }
         Some(entries)
     }
@@ -128,14 +140,21 @@ impl DormantEntries {
         }
         if let Some(session) = queue.role.session_mut() {
             session.dropped_offline += self.dropped_offline;
-            if let Some(cursors) = &self.retained_cursors {
-                session.retained_cursors = cursors.0.iter().cloned().collect();
+            if let Some(retained) = &self.retained {
+                session.retained_cursors = retained.cursors.iter().cloned().collect();
+                session
+                    .retained_subscription_ids
+                    .clone_from(&retained.subscription_ids);
             }
         }
     }
 
     pub(super) fn has_room(&self, session: QueueId) -> bool {
-        let count_max = entries_max(session, self.retained_cursors.is_some());
+        let has_cursors = self
+            .retained
+            .as_ref()
+            .is_some_and(|retained| !retained.cursors.is_empty());
+        let count_max = entries_max(session, has_cursors);
         self.appended_count < APPENDED_MAX && u64::from(self.count) < count_max
     }
 

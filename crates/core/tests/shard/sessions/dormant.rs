@@ -70,6 +70,31 @@ fn a_client_that_leaves_during_its_retained_messages_gets_the_rest_from_a_dorman
     }
 }
 
+#[test]
+fn retained_messages_keep_their_subscription_identifiers_in_a_dormant_session() {
+    for qos in 0..2 {
+        let mut clients = Clients::new();
+        clients.connect(3, clean());
+        clients.publish_as(3, 1, "t/a", "x", true, None);
+        clients.publish_as(3, 1, "t/b", "x", true, None);
+        clients.publish_as(3, qos, "t/c", "x", true, None);
+        clients.leave(3, false);
+        clients.connect(2, lasting().receives(1));
+        clients.subscribe_as(2, "t/+", 1, 7);
+        clients.subscribe_as(2, "t/a", 1, 8);
+        clients.leave(2, false);
+        compact(&mut clients.world.shard);
+        assert_eq!(clients.world.shard.dormant_session_count(), 1);
+
+        let seen = clients.connect(2, lasting());
+        let ids: Vec<_> = seen
+            .iter()
+            .filter_map(|line| Some(line.split_once(" ids ")?.1))
+            .collect();
+        assert_eq!(ids, ["[7]", "[7]", "[7]", "[8]"], "{seen:?}");
+    }
+}
+
 /// Performs one step for one of three clients. Returns what the clients receive.
 fn step(clients: &mut Clients, (kind, client, number): (u8, u64, u8)) -> Vec<String> {
     let qos = number % 3;
