@@ -8,6 +8,7 @@
 //! which it recognizes duplicates. An *import* is a shovel that migrates a queue into this broker.
 
 mod connect;
+mod demand;
 mod disconnect;
 mod handover;
 mod http;
@@ -40,6 +41,7 @@ use crate::task::{Backoff, Context, Side, TaskCommand, sleep_until_or_forever};
 use crate::window::{Refusal, Window};
 
 use connect::open_destination;
+use demand::QueueDemand;
 pub use handover::LOCK_QUEUE_PREFIX;
 use handover::OrderCheck;
 use http::HttpFailures;
@@ -83,6 +85,7 @@ pub(crate) struct Forwarder {
     /// The bindings that an exchange federation link has made on its upstream.
     upstream_bindings: Option<UpstreamBindings>,
     is_consuming: bool,
+    demand: QueueDemand,
     /// Whether the source queue may keep non-persistent messages on disk too. Every message then
     /// counts as durable, unless the source marks it as transient.
     source_may_persist_all: bool,
@@ -198,6 +201,9 @@ impl Forwarder {
                 None => {}
             }
             self.consume_if_wanted().await?;
+            if self.must_return_messages() {
+                return Ok(DisconnectReason::Restarted);
+            }
             // The last read may have ended after the stop, with messages that the link's creator is
             // no longer permitted to move.
             if *cx.command.borrow() != TaskCommand::Run {
@@ -278,29 +284,6 @@ impl Forwarder {
             self.memory.set_bytes(self.window.bytes());
         }
         self.window.has_capacity() && self.memory.has_capacity(&self.cx.connect_context.node)
-    }
-
-    /// Starts or cancels the consumer. A federated queue consumes from its upstream only while it
-    /// has an idle consumer of its own. Every other link always consumes.
-    async fn consume_if_wanted(&mut self) -> Result<(), LinkError> {
-        let consumer = &self.cx.spec.consumer;
-        let is_wanted = consumer.federated_queue.as_ref().is_none_or(|queue| {
-            self.cx
-                .shard
-                .inspect(|shard| shard.has_idle_consumer(queue.as_bytes()))
-        });
-        // A new consumer gets a full prefetch count, so it starts only after the previous
-        // consumer's messages are settled.
-        let must_wait = is_wanted && self.window.len() > 0;
-        if is_wanted == self.is_consuming || must_wait {
-            return Ok(());
-        }
-        self.is_consuming = is_wanted;
-        if is_wanted {
-            self.start_consumer().await
-        } else {
-            self.cancel_consumer().await
-        }
     }
 
     async fn cancel_consumer(&mut self) -> Result<(), LinkError> {

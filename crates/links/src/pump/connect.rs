@@ -8,6 +8,7 @@ use menzil_core::Request;
 use menzil_model::Name;
 use tokio::time::Instant;
 
+use super::demand::QueueDemand;
 use super::handover::{self, OrderCheck};
 use super::http::{self, HttpFailures};
 use super::{Destination, Forwarder, is_classic, streams};
@@ -118,6 +119,7 @@ impl Forwarder {
             queue,
             upstream_bindings,
             is_consuming: false,
+            demand: QueueDemand::default(),
             link_id: None,
             destination: Destination::Connected(destination),
             window,
