@@ -1,6 +1,8 @@
 //! Why a request failed, independent of the protocol. Each protocol maps refusals to its own codes
 //! and texts in one table.
 
+use std::sync::Arc;
+
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use super::permission::Right;
@@ -292,6 +294,10 @@ pub enum Refusal {
     StreamPurge(Name),
     /// The disk is full: nothing durable can be declared or bound.
     NoRoom,
+    /// A new binding would replay many messages into a blocked backlog, or beyond `max-bytes`. The text is
+    /// the reason for the block.
+    #[doc(hidden)]
+    BlockedReplay(Arc<str>),
     /// A limit of the broker was reached.
     LimitReached {
         /// The name of the limited resource.
@@ -308,6 +314,7 @@ impl Refusal {
         matches!(
             self,
             Self::NoRoom
+                | Self::BlockedReplay(_)
                 | Self::LimitReached { .. }
                 | Self::TransactionTooLarge { .. }
                 | Self::WeightTooHigh { .. }

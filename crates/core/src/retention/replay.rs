@@ -67,6 +67,8 @@ pub(crate) struct Replay {
     pub(crate) pending_reads: Option<Vec<ScannedEntry>>,
 }
 
+const NO_METHOD: (u16, u16) = (0, 0);
+
 impl ReplayRequester {
     /// Returns a requester that needs no reply, for a binding imported from a definitions file.
     pub(crate) fn without_client_channel() -> Self {
@@ -74,9 +76,14 @@ impl ReplayRequester {
             channel: None,
             nowait: true,
             reply: Reply::QueueBindOk,
-            // No reply is sent without a channel, so the reply and the method are placeholders.
-            method: (0, 0),
+            // No reply is sent without a channel, so the reply is a placeholder.
+            method: NO_METHOD,
         }
+    }
+
+    /// Whether a client has made the request, even if its channel is closed by now.
+    pub(crate) fn is_client(&self) -> bool {
+        self.method != NO_METHOD
     }
 }
 

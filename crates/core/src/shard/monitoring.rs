@@ -254,7 +254,12 @@ impl Monitoring {
                 *added.entry(entry.queue).or_default() += bytes;
             }
         }
-        for (id, bytes) in added {
+        self.count_additions(queues, &added);
+    }
+
+    /// Counts the bytes that a transaction or a replay is about to add to each queue.
+    pub(crate) fn count_additions(&mut self, queues: &Queues, added: &BTreeMap<QueueId, u64>) {
+        for (&id, &bytes) in added {
             self.blocks.observe_commit(&queues.by_id, id, bytes);
         }
         self.update_flags();

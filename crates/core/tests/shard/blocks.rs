@@ -4,6 +4,7 @@ mod dead_letters;
 mod exemptions;
 mod expiry;
 mod offline;
+mod replays;
 mod sharing;
 
 use menzil_core::{

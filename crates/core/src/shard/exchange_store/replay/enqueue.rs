@@ -3,6 +3,8 @@
 //! A *replay* gives a new binding the messages that its exchange has retained. A message that is in
 //! the journal is not written again: its new queue entry refers to the existing record.
 
+use std::collections::BTreeMap;
+
 use menzil_model::fact::{Chunks, Destination, Entry, Published};
 use menzil_model::{Fact, QueueId};
 
@@ -12,6 +14,9 @@ use crate::queue::Overflow;
 use crate::retention::{MatchedMessages, Replay, ReplayMatches};
 use crate::shard::publish::{combine_into_atomic_record, write_or_reuse_body_chunks};
 use crate::shard::{Queues, Shard};
+
+/// A replay that leaves its queue no larger than this passes a block, so that a subscriber can start.
+const UNBLOCKED_QUEUE_BYTES_MAX: u64 = 1 << 20;
 
 impl Shard {
     /// Creates the binding of a completed replay, and enqueues the messages that it matched. The
@@ -46,8 +51,7 @@ impl Shard {
         }
 
         let matches = std::mem::take(&mut replay.scanned_matches);
-        let mut queues: Vec<QueueId> = matches.keys().map(|(queue, _)| *queue).collect();
-        queues.dedup();
+        let mut added_bytes = BTreeMap::new();
         let mut journal_bytes = 0;
         let mut totals = ReplayedMessageTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
@@ -61,14 +65,39 @@ impl Shard {
                 &mut durable_facts,
                 &mut transient_facts,
             );
+            added_bytes.insert(queue, totals.total_bytes);
         }
         let needs_journal = !durable_facts.is_empty() || journal_bytes > 0;
         if !rules::fits_on_disk(cx.log, needs_journal, journal_bytes) {
             return Err(Refusal::NoRoom);
         }
+        if replay.requester.is_client() {
+            self.check_replay_blocks(&added_bytes)?;
+        }
 
+        self.monitoring.count_additions(&self.queues, &added_bytes);
         self.apply_replay_facts(cx, durable_facts, transient_facts);
-        self.dispatch_replayed_entries(cx, queues);
+        self.dispatch_replayed_entries(cx, added_bytes.into_keys());
+        Ok(())
+    }
+
+    /// Refuses a large replay where a publish would wait. The replay cannot wait, because its exchange
+    /// would have to retain every message meanwhile.
+    fn check_replay_blocks(&mut self, added_bytes: &BTreeMap<QueueId, u64>) -> Result<(), Refusal> {
+        self.monitoring
+            .measure_recipients(&self.queues, added_bytes.keys().copied());
+        for (&id, &bytes) in added_bytes {
+            let queue = self.queues.by_id.get(&id);
+            let ready_bytes = queue.map_or(0, |queue| queue.index.ready_total_bytes());
+            if bytes > 0
+                && ready_bytes + bytes > UNBLOCKED_QUEUE_BYTES_MAX
+                && let Some(block) = self
+                    .block_of_queue(id, bytes)
+                    .or_else(|| self.block_of_quota())
+            {
+                return Err(Refusal::BlockedReplay(block.reason));
+            }
+        }
         Ok(())
     }
 
@@ -90,7 +119,11 @@ impl Shard {
         }
     }
 
-    fn dispatch_replayed_entries(&mut self, cx: &mut Context<'_>, queues: Vec<QueueId>) {
+    fn dispatch_replayed_entries(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: impl Iterator<Item = QueueId>,
+    ) {
         for queue in queues {
             // Consumers take replayed entries before the length limit drops the excess.
             if let Some(slot) = self.queues.by_id.slot_of(&queue) {
@@ -156,7 +189,9 @@ impl Queues {
                     let entries = page.load_encoded_entries().shifted(next_sequence.0 - 1);
                     next_sequence.0 += count;
                     journal_bytes += entries.as_bytes().len() as u64;
-                    totals.body_bytes += entries.summary().body_bytes;
+                    let summary = entries.summary();
+                    totals.body_bytes += summary.body_bytes;
+                    totals.total_bytes += summary.total_bytes;
                     let fact = Fact::Copied { queue: id, entries };
                     if queue.is_durable() {
                         durable_facts.push(fact);
@@ -169,6 +204,7 @@ impl Queues {
                 MatchedMessages::MemoryOnly(messages) => {
                     for matched in messages {
                         totals.body_bytes += matched.extent.body_bytes;
+                        totals.total_bytes += matched.extent.total_bytes;
                         let durable = queue.settings.persists_all_messages();
                         if durable {
                             journal_bytes += matched.extent.total_bytes;
@@ -200,6 +236,7 @@ struct ReplayedMessageTotals {
     queue: QueueId,
     count: u64,
     body_bytes: u64,
+    total_bytes: u64,
 }
 
 impl Default for ReplayedMessageTotals {
@@ -208,6 +245,7 @@ impl Default for ReplayedMessageTotals {
             queue: QueueId(0),
             count: 0,
             body_bytes: 0,
+            total_bytes: 0,
         }
     }
 }
