@@ -15,6 +15,8 @@ use super::work::WorkQueues;
 const NEAR_BYTES: u64 = 512 << 20;
 /// The limit of `Quota::counted_bytes`. Further backlogs are left to the next scan.
 const COUNTED_BACKLOGS_MAX: usize = 10_000;
+/// The number of values that the stored debt of links can have.
+const LINK_DEBT_STEPS: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct Quota {
@@ -40,8 +42,8 @@ pub struct QuotaBlock {
     pub bytes_max: u64,
     /// The size of the virtual host from which the excess is measured.
     pub start_bytes: u64,
-    /// Whether incoming links have added most of what they may.
-    pub has_link_debt: bool,
+    /// What incoming links have added, rounded up so that it seldom changes.
+    pub link_debt_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,10 +102,11 @@ impl Quota {
 
     /// Returns what a shard that starts must know in order to continue the block.
     pub(super) fn block(&self) -> Option<QuotaBlock> {
+        let step_bytes = self.link_debt_bytes_max().div_ceil(LINK_DEBT_STEPS).max(1);
         self.is_reached.then(|| QuotaBlock {
             bytes_max: self.bytes_max,
             start_bytes: self.used_bytes_min.min(self.used_bytes),
-            has_link_debt: self.link_credit.debt_bytes > self.link_debt_bytes_max() / 4 * 3,
+            link_debt_bytes: self.link_credit.debt_bytes.next_multiple_of(step_bytes),
         })
     }
 
@@ -113,9 +116,7 @@ impl Quota {
             return;
         }
         self.used_bytes_min = self.used_bytes_min.min(block.start_bytes);
-        if block.has_link_debt {
-            self.link_credit.debt_bytes = self.link_debt_bytes_max().min(self.growth_bytes());
-        }
+        self.link_credit.debt_bytes = block.link_debt_bytes.min(self.growth_bytes());
     }
 
     /// Counts a backlog's current size, and `added_bytes` that it is about to receive.
@@ -163,5 +164,22 @@ impl Quota {
         }
         self.counted_bytes = Map::default();
         self.largest = std::mem::take(&mut self.largest_in_scan);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_keeps_a_partial_debt_of_links() {
+        let mut quota = Quota::new(16_000, 16_000);
+        quota.set_used_bytes(16_000);
+        quota.set_used_bytes(16_450);
+        quota.link_credit.debt_bytes = 450;
+
+        let mut restarted = Quota::new(16_000, 16_450);
+        restarted.restore(quota.block().unwrap());
+        assert_eq!(restarted.link_credit.debt_bytes, 450);
     }
 }

@@ -215,7 +215,8 @@ pub(crate) struct StoredBlock {
 pub(crate) struct StoredQuotaBlock {
     pub(crate) bytes_max: u64,
     pub(crate) start_bytes: u64,
-    pub(crate) has_link_debt: bool,
+    #[serde(default)]
+    pub(crate) link_debt_bytes: u64,
 }
 
 /// A member's disk at one moment.

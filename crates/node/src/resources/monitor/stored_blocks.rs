@@ -37,7 +37,7 @@ pub(super) fn restore_quota(node: &Node, shard: &ShardDriver) {
         shard.restore_quota_block(QuotaBlock {
             bytes_max: stored.bytes_max,
             start_bytes: stored.start_bytes,
-            has_link_debt: stored.has_link_debt,
+            link_debt_bytes: stored.link_debt_bytes,
         });
     }
 }
@@ -132,7 +132,7 @@ fn find_quota_update(node: &Node, shard: &ShardDriver) -> Option<Update<StoredQu
     let entry = StoredQuotaBlock {
         bytes_max: block.bytes_max,
         start_bytes: block.start_bytes,
-        has_link_debt: block.has_link_debt,
+        link_debt_bytes: block.link_debt_bytes,
     };
     let has_grown = usage.used_bytes >= block.start_bytes + STORED_GROWTH_BYTES_MIN;
     let is_too_low = stored
