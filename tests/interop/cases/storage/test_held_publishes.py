@@ -378,6 +378,26 @@ def test_the_next_leader_keeps_a_queue_that_a_blocked_publisher_has_renewed(scen
     assert "renewed" in [one["name"] for one in api.get("queues")]
 
 
+@pytest.mark.parametrize("change", ["move", "crash"])
+def test_the_next_leader_expires_only_the_large_queue_that_no_blocked_publisher_has_renewed(scene, change):
+    api, conn = scene.third.api(), scene.amqp(scene.entry, **NOTIFIED)
+    expiring = {"durable": True, "arguments": {"x-expires": 15_000}}
+    for queue in "renewed", "abandoned":
+        api.put(f"queues/%2F/{queue}", expiring)
+        until(lambda queue=queue: http_publish(api, queue, "x" * 2000).status == 200)
+        conn.call(1, "queue.declare", queue="renewed", passive=True)
+    block(api)
+    conn.publish(1, "", "q", b"waits", PERSISTENT)
+    wait_until_blocked(api, 1)
+    if change == "move":
+        scene.move(scene.third)
+    else:
+        scene.kill_leader()
+    until(lambda: api.request("PUT", "queues/%2F/later", expiring).status in (201, 204))
+    until(lambda: "later" not in [one["name"] for one in api.get("queues")], "the expiry of a later queue")
+    assert sorted(one["name"] for one in api.get("queues")) == ["full", "q", "renewed"]
+
+
 def test_a_link_on_another_node_waits_unless_it_only_moves_messages(scene):
     api, conn = scene.leader.api(), scene.amqp(scene.leader)
     block(api)
@@ -443,6 +463,25 @@ def test_two_sites_that_forward_to_each_other_continue_at_their_quotas(node, lin
             site.shovel(src_queue="out", dest_uri=other.uri, dest_exchange="x")
     for site in sites:
         until(lambda site=site: site.length("unconsumed") == (20 if link == "federation" else 10))
+
+
+def test_a_blocked_queue_link_leaves_all_but_one_message_to_the_upstream(node):
+    up, down = Site(node(), "up"), Site(node(), "down")
+    for site in up, down:
+        site.declare("work")
+    down.federate("^work$", "queues", other={"uri": up.uri})
+    down.links_run()
+    block(down.api)
+    up.publish("work", numbers(0, 50))
+    worker = down.open()
+    worker.call(1, "basic.consume", queue="work", no_ack=True)
+    until(lambda: up.length("work") < 50)
+    until(lambda: "max-bytes" in str(down.api.get("links")))
+    assert up.bodies("work") == numbers(1, 50)
+
+    up.publish("work", numbers(50, 60))
+    down.api.delete(QUOTA)
+    assert [worker.expect(1, "basic.deliver").body for _ in range(11)] == numbers(0, 1) + numbers(50, 60)
 
 
 def test_a_restart_allows_no_new_excess_over_the_quota(node):

@@ -92,7 +92,7 @@ impl Shard {
         // The queue remembers its users, so that it is not deleted merely because they lose access.
         let is_reader = false;
         self.record_queue_user(key, id, is_reader, cx.log);
-        self.record_declarer(id, key.connection, id.0 < first_new_id);
+        self.record_declarer(cx.log, id, key.connection, id.0 < first_new_id);
         // A shovel that reads a stream is told how many messages it has yet to read.
         let backlog = self
             .streams

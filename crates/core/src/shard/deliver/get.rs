@@ -70,7 +70,7 @@ impl Shard {
                 if is_deleted_by_expiry {
                     self.end_hold(key.connection, id, cx.log);
                     let has_renewed = true;
-                    self.record_declarer(id, key.connection, has_renewed);
+                    self.record_declarer(cx.log, id, key.connection, has_renewed);
                 }
                 self.record_channel_user_as_reader(cx, key, id);
             }

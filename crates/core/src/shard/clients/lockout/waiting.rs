@@ -4,19 +4,22 @@
 //! neither renew `x-expires` nor publish to a queue that it has just declared.
 //!
 //! Invariant: a queue that a waiting connection has renewed does not expire. Other queues are kept
-//! only if their expiry could not help to end the wait. A new leader does not know which queues a
-//! connection has renewed before, so it assumes that of all.
+//! only if their expiry could not help to end the wait. A new leader learns the renewals from each
+//! client's record, but not which queues it has created, and so assumes that of all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{ConnectionId, QueueId};
 
 use super::RECHECK_DELAY_MS;
+use crate::api::Log;
 use crate::queue::Queue;
-use crate::shard::Shard;
+use crate::shard::{Clients, Shard};
 
 /// The number of connections remembered for one queue. A further one replaces the earliest.
 const DECLARERS_MAX: usize = 8;
+/// The number of renewed queues in a client's record. If it has that many, it may have renewed any other.
+pub(crate) const RENEWED_QUEUES_MAX: usize = 64;
 const DELAY_QUEUES_MAX: usize = 1000;
 /// The value of `Connection::waited_until` during a wait.
 const STILL_WAITING: u64 = u64::MAX;
@@ -29,23 +32,35 @@ pub(super) struct NeededQueues {
     awaited: BTreeSet<QueueId>,
     /// The queues with a dead-letter exchange that do not expire while there are blocks.
     delay_queues: BTreeSet<QueueId>,
-    /// The connections that were carried over from the previous leader.
-    resumed: BTreeMap<ConnectionId, ResumedConnection>,
+    /// The connections that were carried over from the previous leader and may need queues that this one
+    /// does not know of, each with whether it may have renewed those.
+    resumed: BTreeMap<ConnectionId, bool>,
     /// The number of the first queue that was declared after the last of those arrived.
     first_later_queue: u64,
+    /// The waits of the resumed connections that may only have created such queues.
+    creator_waits: Waits,
+    /// The waits of the other resumed connections.
+    renewer_waits: Waits,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct ResumedConnection {
-    resumed_at: u64,
-    first_wait_at: Option<u64>,
+/// The waits of many connections together.
+#[derive(Debug, Default)]
+struct Waits {
+    /// Some of these may have been closed.
+    waiting: BTreeSet<ConnectionId>,
+    ended_at: u64,
 }
 
-impl ResumedConnection {
-    /// Whether it began to wait before it had to renew a queue with this expiry period again.
-    fn has_waited_within(self, period_ms: u64) -> bool {
-        self.first_wait_at
-            .is_some_and(|at| at <= self.resumed_at.saturating_add(period_ms))
+impl Waits {
+    /// Returns when the last wait ended, or [`STILL_WAITING`].
+    fn waited_until(&mut self, clients: &Clients) -> u64 {
+        while let Some(connection) = self.waiting.first() {
+            if clients.connections.contains_key(connection) {
+                return STILL_WAITING;
+            }
+            self.waiting.pop_first();
+        }
+        self.ended_at
     }
 }
 
@@ -63,6 +78,26 @@ impl NeededQueues {
         self.awaited.remove(&id);
         self.delay_queues.remove(&id);
     }
+
+    fn set_resumed_waiting(&mut self, now: u64, connection: ConnectionId, is_waiting: bool) {
+        let Some(&may_have_renewed) = self.resumed.get(&connection) else {
+            return;
+        };
+        let waits = if may_have_renewed {
+            &mut self.renewer_waits
+        } else {
+            &mut self.creator_waits
+        };
+        if is_waiting {
+            waits.waiting.insert(connection);
+        } else if waits.waiting.remove(&connection) {
+            waits.ended_at = now;
+            if !may_have_renewed {
+                // What it had sent to the previous leader is executed now.
+                self.resumed.remove(&connection);
+            }
+        }
+    }
 }
 
 impl Shard {
@@ -72,38 +107,51 @@ impl Shard {
         if let Some(connection) = self.clients.connections.get_mut(&connection) {
             connection.waited_until = if is_waiting { STILL_WAITING } else { now };
         }
-        if is_waiting && let Some(resumed) = self.lockout.needed.resumed.get_mut(&connection) {
-            resumed.first_wait_at.get_or_insert(now);
-        }
+        self.lockout
+            .needed
+            .set_resumed_waiting(now, connection, is_waiting);
     }
 
     /// Records that a connection continues on this leader.
-    pub(crate) fn record_resumed_connection(&mut self, now: u64, connection: ConnectionId) {
+    pub(crate) fn record_resumed_connection(&mut self, connection: ConnectionId) {
         let needed = &mut self.lockout.needed;
         needed.first_later_queue = self.next_queue;
-        let resumed = ResumedConnection {
-            resumed_at: now,
-            first_wait_at: None,
-        };
-        needed.resumed.insert(connection, resumed);
+        needed.resumed.insert(connection, false);
     }
 
-    /// Returns the connections that may have renewed a queue on the previous leader, and were then blocked.
-    fn earlier_declarers(&self, queue: &Queue) -> impl Iterator<Item = ConnectionId> {
-        let needed = &self.lockout.needed;
-        let is_earlier = queue.definition.id.number() < needed.first_later_queue;
-        let period_ms = queue.settings.expires.unwrap_or_default();
-        is_earlier
-            .then_some(&needed.resumed)
-            .into_iter()
-            .flatten()
-            .filter(move |(_, resumed)| resumed.has_waited_within(period_ms))
-            .map(|(connection, _)| *connection)
+    /// Takes over the queues that a resumed connection has renewed on earlier leaders.
+    pub(crate) fn restore_renewals(&mut self, connection: ConnectionId, queues: &[QueueId]) {
+        if let Some(may_have_renewed) = self.lockout.needed.resumed.get_mut(&connection) {
+            *may_have_renewed = queues.len() >= RENEWED_QUEUES_MAX;
+        }
+        let declarer = Declarer {
+            connection,
+            has_renewed: true,
+        };
+        for &id in queues {
+            if self.queues.by_id.contains_key(&id) {
+                self.add_declarer(id, declarer);
+            }
+        }
+    }
+
+    /// Returns until when connections have waited that may have declared a queue on the previous leader.
+    fn earlier_waited_until(&mut self, id: QueueId, may_end_wait: bool) -> u64 {
+        let needed = &mut self.lockout.needed;
+        if id.number() >= needed.first_later_queue {
+            return 0;
+        }
+        let of_renewers = needed.renewer_waits.waited_until(&self.clients);
+        if may_end_wait {
+            return of_renewers;
+        }
+        of_renewers.max(needed.creator_waits.waited_until(&self.clients))
     }
 
     /// Records that a connection has started or renewed the expiry period of a queue.
     pub(crate) fn record_declarer(
         &mut self,
+        log: &mut dyn Log,
         id: QueueId,
         connection: ConnectionId,
         has_renewed: bool,
@@ -111,18 +159,26 @@ impl Shard {
         if !self.can_expire(id) {
             return;
         }
+        let declarer = Declarer {
+            connection,
+            has_renewed,
+        };
+        self.add_declarer(id, declarer);
+        if has_renewed {
+            self.record_renewal(log, connection, id);
+        }
+    }
+
+    fn add_declarer(&mut self, id: QueueId, declarer: Declarer) {
         let connections = &self.clients.connections;
         let declarers = self.lockout.needed.declarers.entry(id).or_default();
         declarers.retain(|other| {
-            other.connection != connection && connections.contains_key(&other.connection)
+            other.connection != declarer.connection && connections.contains_key(&other.connection)
         });
         if declarers.len() == DECLARERS_MAX {
             declarers.remove(0);
         }
-        declarers.push(Declarer {
-            connection,
-            has_renewed,
-        });
+        declarers.push(declarer);
     }
 
     /// Records the queues that a waiting publish would reach.
@@ -150,15 +206,13 @@ impl Shard {
         };
         let forwards = queue.has_dead_letter_exchange();
         let may_end_wait = !empties_itself(queue) && self.takes_needed_space(id);
+        let earlier_until = self.earlier_waited_until(id, may_end_wait);
         let declarers = self.lockout.needed.declarers.get(&id).into_iter().flatten();
         let waited_until = declarers
             .filter(|declarer| declarer.has_renewed || !may_end_wait)
-            .map(|declarer| declarer.connection)
-            .chain(self.earlier_declarers(queue))
-            .filter_map(|connection| self.clients.connections.get(&connection))
+            .filter_map(|declarer| self.clients.connections.get(&declarer.connection))
             .map(|connection| connection.waited_until)
-            .max()
-            .unwrap_or(0);
+            .fold(earlier_until, u64::max);
         let is_kept = !may_end_wait && (is_awaited || (forwards && self.keep_delay_queue(id)));
         if is_kept || waited_until == STILL_WAITING {
             // A waiting publish is tried again every second, and so is awaited again by then.

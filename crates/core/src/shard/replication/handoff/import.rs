@@ -125,7 +125,7 @@ impl<'a> Importer<'a> {
     fn import_connection(&mut self, cx: &mut Context<'_>, moved: &MovedConnection) {
         let connection = moved.id;
         if !moved.channels.is_empty() {
-            self.shard.record_resumed_connection(cx.now, connection);
+            self.shard.record_resumed_connection(connection);
         }
         let clients = &mut self.shard.clients;
         let user = moved.user.clone();

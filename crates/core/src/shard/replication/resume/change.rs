@@ -35,6 +35,7 @@ const TRANSIENT_FACT: u8 = 12;
 // These need feature level 3.
 const RETAINED_START: u8 = 13;
 const OWN_RETAINED: u8 = 14;
+const RENEWED_QUEUES: u8 = 15;
 
 /// A change of the resumption table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +70,8 @@ pub(super) enum ResumeChange {
     /// A session has published the retained message at this journal index, and has a matching
     /// No Local subscription.
     OwnRetained(QueueId, u64),
+    /// Sets the queues with `x-expires` that a client has renewed.
+    RenewedQueues(ClientId, Vec<QueueId>),
 }
 
 impl ResumeChange {
@@ -133,6 +136,12 @@ impl ResumeChange {
                 out.put_u8(OWN_RETAINED);
                 put_numbers([session.0, *index], out);
             }
+            Self::RenewedQueues(client, queues) => {
+                put_header(RENEWED_QUEUES, client);
+                for queue in queues {
+                    out.put_varint(queue.0);
+                }
+            }
         }
     }
 
@@ -166,6 +175,10 @@ impl ResumeChange {
                 )
             }
             OWN_RETAINED => Self::OwnRetained(read_queue(reader)?, reader.varint().ok()?),
+            RENEWED_QUEUES => {
+                let client = read_client(reader)?;
+                Self::RenewedQueues(client, std::iter::from_fn(|| read_queue(reader)).collect())
+            }
             _ => return None,
         })
     }
@@ -186,6 +199,7 @@ impl ResumeChange {
             | Self::QueueOwner(..)
             | Self::RetainedStart(..)
             | Self::OwnRetained(..)
+            | Self::RenewedQueues(..)
             | Self::SessionAttached(..) => true,
             Self::TransientFact(fact) => !matches!(
                 fact,

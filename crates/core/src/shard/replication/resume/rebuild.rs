@@ -73,7 +73,7 @@ impl Shard {
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
-        self.record_resumed_connection(now, connection);
+        self.record_resumed_connection(connection);
 
         for (key, channel) in channels_of(connection, state) {
             self.restore_channel(key, channel);
@@ -112,6 +112,7 @@ impl Shard {
                 }
             }
         }
+        self.restore_renewals(connection, &record.renewed_queues);
 
         let mut channels: Vec<_> = state
             .channels

@@ -35,6 +35,8 @@ pub(super) struct ClientRecord {
     /// The channel state that only the broker knows, sorted by channel number.
     extras: Vec<ChannelExtras>,
     pub(super) exclusive_queues: BTreeSet<QueueId>,
+    /// The queues with `x-expires` that the client has declared again or polled. Some may be deleted.
+    pub(super) renewed_queues: Vec<QueueId>,
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
     pub(super) clean_session: Option<Box<CleanSession>>,
@@ -150,6 +152,12 @@ impl ClientRecord {
         for queue in &self.exclusive_queues {
             sink(ResumeChange::QueueOwner(client, *queue));
         }
+        if !self.renewed_queues.is_empty() {
+            sink(ResumeChange::RenewedQueues(
+                client,
+                self.renewed_queues.clone(),
+            ));
+        }
         if let Some(session) = self.session {
             sink(ResumeChange::SessionAttached(client, session));
             if let Some(clean_session) = &self.clean_session {
@@ -168,7 +176,7 @@ impl ClientRecord {
             + CHANNEL_BYTES * self.progress.channels.len()
             + OUTCOME_BYTES * self.outcome_count
             + EXTRAS_BYTES * self.extras.len()
-            + QUEUE_BYTES * self.exclusive_queues.len();
+            + QUEUE_BYTES * (self.exclusive_queues.len() + self.renewed_queues.len());
         let Some(session) = &self.clean_session else {
             return bytes as u64;
         };

@@ -133,6 +133,9 @@ impl ResumeTable {
             ResumeChange::OwnRetained(id, index) => {
                 self.change_retained_state(id, |state| state.add_own_retained(index));
             }
+            ResumeChange::RenewedQueues(client, queues) => {
+                self.change_record(client, |record| record.renewed_queues = queues);
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use crate::api::{ChannelKey, Log};
 use crate::queue::PauseChange;
 use crate::routing::Route;
 use crate::shard::Shard;
+use crate::shard::clients::lockout::waiting::RENEWED_QUEUES_MAX;
 
 impl Shard {
     /// Records in the table those parts of a transient fact that change the topology or a clean
@@ -57,6 +58,31 @@ impl Shard {
         if let Some(client) = self.resumable_client_id(connection) {
             self.resumption
                 .record_change(log, ResumeChange::QueueOwner(client, queue));
+        }
+    }
+
+    /// Records that a client has renewed a queue, unless its record has too many such queues.
+    pub(crate) fn record_renewal(
+        &mut self,
+        log: &mut dyn Log,
+        connection: ConnectionId,
+        queue: QueueId,
+    ) {
+        let Some(client) = self.resumable_client_id(connection) else {
+            return;
+        };
+        let Some(record) = self.resumption.table.records.get(&client) else {
+            return;
+        };
+        if record.renewed_queues.contains(&queue) || self.is_below_feature_level_3() {
+            return;
+        }
+        let mut queues = record.renewed_queues.clone();
+        queues.retain(|id| self.queues.by_id.contains_key(id));
+        if queues.len() < RENEWED_QUEUES_MAX {
+            queues.push(queue);
+            self.resumption
+                .record_change(log, ResumeChange::RenewedQueues(client, queues));
         }
     }
 
