@@ -94,7 +94,7 @@ fn quota_finding(vhost: &Name, quota: &QuotaUsage) -> Finding {
     let fix = format!(
         "Consume its largest queues, delete unused MQTT sessions or retained messages, lower the retention of its streams, \
          check the databases of its collections, or raise the limit: `menzil ctl declare vhost_limit{} \
-         name=max-bytes value=N`.",
+         name=max-bytes value=N`. Messages that wait for a retry or a delay count too.",
         vhost_option(vhost)
     );
     Finding::new(kind, Limits::BYTES, text, fix).serious_if(quota.is_reached)

@@ -52,7 +52,7 @@ pub(super) struct QueueCheck {
     /// The queues of this examination that have dead-lettered messages.
     dead_letter_sources: Vec<QueueView>,
     paused: Vec<QueueView>,
-    /// The queues that deliver no new messages because of their waiting retries.
+    /// The queues that are limited because of their waiting retries.
     retrying: Vec<QueueView>,
     /// The queues whose waiting dead letters have lost their exchange.
     without_exchange: Vec<QueueView>,

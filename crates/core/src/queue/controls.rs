@@ -21,7 +21,7 @@ pub enum DeliveryControl {
     Rate,
     /// `max-unacked`.
     MaxUnacked,
-    /// Memory is short, and too many of the queue's messages wait for a delayed retry.
+    /// Space is short, and too many of the queue's messages wait for a retry or a dead-letter target.
     WaitingRetries,
 }
 
@@ -29,8 +29,8 @@ pub enum DeliveryControl {
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryControls {
     is_paused: bool,
-    /// Whether only messages that were delivered before may be delivered.
-    withholds_new: bool,
+    /// The node's limit on the waiting retries and the unacknowledged deliveries together.
+    retry_count_max: Option<u64>,
     schedule: Option<DeliverySchedule>,
     /// The unacknowledged entries of a shared subscription that are assigned to offline members.
     offline_assignment_count: u64,
@@ -67,30 +67,27 @@ impl Queue {
         self.drop_unused_controls();
     }
 
-    /// Whether the node limits the queue because of its waiting retries.
-    pub(crate) fn withholds_new(&self) -> bool {
-        self.controls
-            .as_ref()
-            .is_some_and(|controls| controls.withholds_new)
+    /// Returns the node's limit on the queue's waiting retries.
+    pub(crate) fn retry_count_max(&self) -> Option<u64> {
+        self.controls.as_ref()?.retry_count_max
     }
 
-    /// Returns whether that is a change.
-    pub(crate) fn set_withholds_new(&mut self, withholds_new: bool) -> bool {
-        if self.withholds_new() == withholds_new {
-            return false;
-        }
-        self.controls.get_or_insert_default().withholds_new = withholds_new;
+    pub(crate) fn set_retry_count_max(&mut self, count_max: Option<u64>) {
+        self.controls.get_or_insert_default().retry_count_max = count_max;
         self.drop_unused_controls();
-        true
     }
 
-    /// Returns how many deliveries are certain to add no waiting retries beyond the limit.
+    /// Whether a further waiting retry would exceed the node's limit.
+    pub(crate) fn has_too_many_retries(&self) -> bool {
+        self.retry_count_max()
+            .is_some_and(|count_max| self.index.delayed_count() >= count_max)
+    }
+
+    /// Returns how many further deliveries could wait for a retry within the node's limit.
     fn allowed_by_retries(&self) -> u64 {
-        if !self.withholds_new() {
-            return u64::MAX;
-        }
-        let head = self.index.head();
-        head.is_some_and(|item| item.acquired_count > 0).into()
+        self.retry_count_max().map_or(u64::MAX, |count_max| {
+            count_max.saturating_sub(self.index.delayed_count() + self.index.unsettled_count())
+        })
     }
 
     /// Adapts the controls to changed settings.
@@ -104,7 +101,10 @@ impl Queue {
     }
 
     fn drop_unused_controls(&mut self) {
-        if !self.is_paused() && !self.withholds_new() && !self.settings.limits_deliveries() {
+        if !self.is_paused()
+            && self.retry_count_max().is_none()
+            && !self.settings.limits_deliveries()
+        {
             self.controls = None;
         }
     }
@@ -208,6 +208,13 @@ impl Queue {
     pub(crate) fn advance_delivery_schedule(&mut self, now: u64) {
         if let Some(schedule) = self.schedule_mut() {
             schedule.advance_to(now);
+        }
+    }
+
+    /// Keeps a delivery that is due waiting a little longer.
+    pub(crate) fn postpone_delivery(&mut self, now: u64) {
+        if let Some(schedule) = self.schedule_mut() {
+            schedule.postpone(now);
         }
     }
 

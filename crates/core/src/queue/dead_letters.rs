@@ -34,6 +34,10 @@ pub(crate) struct PendingDeadLetters {
     refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
     /// For each target queue, the insertion numbers of the dead letters that it refused.
     wait_lists: RefusedMessageLists,
+    /// The sequence that would continue the last range of added entries.
+    next_in_range: u64,
+    /// The number of ranges that have been added.
+    added_range_count: u64,
 }
 
 /// The next entry to dead-letter.
@@ -64,6 +68,11 @@ impl PendingDeadLetters {
             .saturating_sub(self.untried.len())
     }
 
+    /// Lowers the number of refused dead letters at which no more ready entries are added.
+    pub(crate) fn set_count_max(&mut self, count_max: Option<u64>) {
+        self.wait_lists.lowered_count_max = count_max.and_then(|count| count.try_into().ok());
+    }
+
     /// Whether no dead letter can be added until a target queue accepts one that it refused
     /// earlier.
     pub(crate) fn is_blocked_by_full_targets(&self) -> bool {
@@ -75,7 +84,7 @@ impl PendingDeadLetters {
     }
 
     pub(crate) fn push(&mut self, sequence: Sequence, reason: DeadLetterReason) {
-        self.untried.push_back((sequence, reason));
+        self.push_untried(sequence, reason);
         self.unjournaled_count += 1;
         // Retry the dead letters that wait for a route or for disk space: no event signals either,
         // and they must go before this one.
@@ -88,7 +97,20 @@ impl PendingDeadLetters {
             self.unjournaled_count, 0,
             "those that are written come first"
         );
+        self.push_untried(sequence, reason);
+    }
+
+    fn push_untried(&mut self, sequence: Sequence, reason: DeadLetterReason) {
+        self.added_range_count += u64::from(sequence.0 != self.next_in_range);
+        self.next_in_range = sequence.0.wrapping_add(1);
         self.untried.push_back((sequence, reason));
+    }
+
+    /// Estimates the number of ranges in which a checkpoint lists the entries. A target that takes only some of
+    /// them splits a range, and so does a change of the reason.
+    pub(crate) fn range_count(&self) -> u64 {
+        let count = self.len() as u64;
+        count.min(self.added_range_count + count / 16)
     }
 
     /// If a target queue has refused earlier dead letters, returns the pending ones that are not

@@ -63,12 +63,13 @@ impl DeliveryHistory {
         }
     }
 
-    /// Returns the number of entries with a nonzero delivery count.
-    pub(crate) fn entries_with_delivery_count(&self) -> u64 {
+    /// Returns the number of entries with a nonzero delivery count, and the number of their runs.
+    pub(crate) fn count_entries_and_runs(&self) -> (u64, u64) {
         self.runs
             .iter()
             .filter(|(_, run)| run.acquired > 0)
-            .map(|(count, _)| u64::from(*count))
-            .sum()
+            .fold((0, 0), |(entries, runs), (count, _)| {
+                (entries + u64::from(*count), runs + 1)
+            })
     }
 }

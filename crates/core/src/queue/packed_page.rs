@@ -19,6 +19,9 @@ use crate::memory::{IndexMemoryBudget, StoredIndexPage};
 /// The usual upper bound on the encoded size of a queue entry.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
 
+/// The usual upper bound on the encoded size of an entry's sequence and delivery counts.
+const DELIVERY_COUNT_BYTES: u64 = 13;
+
 /// The fixed size of an encoded index page in bytes, apart from its queue entries.
 const PAGE_OVERHEAD_BYTES: u64 = 16;
 
@@ -50,11 +53,21 @@ impl EncodedIndexPage {
         self.history.is_some()
     }
 
-    /// Returns the number of entries with a nonzero delivery count.
-    pub(crate) fn entries_with_delivery_count(&self) -> u64 {
-        self.history
-            .as_deref()
-            .map_or(0, DeliveryHistory::entries_with_delivery_count)
+    /// Whether any entry has a nonzero delivery count.
+    pub(crate) fn has_delivery_counts(&self) -> bool {
+        self.delivery_count_bytes(0) > 0
+    }
+
+    /// Estimates the size of the delivery counts in a checkpoint. Equal ones are written as a run, up to the
+    /// next of the `gap_count` sequences that the page lacks.
+    pub(crate) fn delivery_count_bytes(&self, gap_count: u64) -> u64 {
+        let Some(history) = &self.history else {
+            return 0;
+        };
+        let (entry_count, run_count) = history.count_entries_and_runs();
+        // A fact has a limited number of entries, so it can also end a run.
+        let split_count = gap_count.min(entry_count) + run_count + entry_count / 256;
+        (entry_count * DELIVERY_COUNT_BYTES).min(2 * split_count * ENTRY_PACKED_BYTES)
     }
 
     /// Buffers an inserted queue entry, so that the page need not be encoded again.

@@ -52,7 +52,7 @@ impl IndexPageContent {
             }
         };
         match self {
-            Self::Encoded(page) if page.entries_with_delivery_count() == 0 => {}
+            Self::Encoded(page) if !page.has_delivery_counts() => {}
             Self::Encoded(page) => page.for_each_item(true, add),
             Self::Decoded(entries) => entries.iter().for_each(|loaded| add(loaded.item)),
         }

@@ -16,6 +16,8 @@ const COUNT_MAX: u64 = 1_000_000;
 /// A delivery that is at most this late keeps its place in the schedule, so that coarse timers do
 /// not lower the rate. After a longer gap, the schedule starts again and nothing is made up.
 const CATCH_UP_NS: u64 = 25 * NS_PER_MS;
+/// While commits have stalled, a delivery that is due is considered again after this time.
+const POSTPONEMENT_MS: u64 = 50;
 
 /// A number of deliveries per second, minute or hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +130,12 @@ impl DeliverySchedule {
     pub(super) fn advance_to(&mut self, now: u64) {
         let due = self.next_due_ns().div_ceil(NS_PER_MS);
         self.waits_until = (due > now).then_some(due);
+    }
+
+    pub(super) fn postpone(&mut self, now: u64) {
+        if self.waits_until.is_some_and(|due| due <= now) {
+            self.waits_until = Some(now + POSTPONEMENT_MS);
+        }
     }
 
     fn next_due_ns(&self) -> u64 {

@@ -281,7 +281,7 @@ impl UnackedEntries {
     }
 
     /// Iterates over all entries, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &LoadedItem> {
         self.slots
             .iter()
             .filter_map(|(_, loaded)| loaded.as_ref())

@@ -27,6 +27,8 @@ pub(crate) struct RefusedMessageLists {
     targets_being_read: Vec<QueueId>,
     /// Whether [`EXTENDED_WAITING_MESSAGES_MAX`] applies.
     pub(crate) is_extended: bool,
+    /// A lower limit that the node has set, because its space is short.
+    pub(crate) lowered_count_max: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -54,7 +56,9 @@ impl RefusedMessageLists {
         } else {
             WAITING_MESSAGES_MAX
         };
-        count_max.saturating_sub(self.waiting_messages.len())
+        count_max
+            .min(self.lowered_count_max.unwrap_or(usize::MAX))
+            .saturating_sub(self.waiting_messages.len())
     }
 
     pub(crate) fn is_full(&self) -> bool {

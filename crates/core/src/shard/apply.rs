@@ -147,10 +147,12 @@ impl Shard {
                         queue.apply_requeue(returned);
                     }
                 }
+                self.queues.watch_retries(queue);
             }
             // These entries wait to be dead-lettered.
             Fact::Dying { queue, why, ranges } => {
                 self.queues.apply_pending_dead_letters(queue, why, &ranges);
+                self.queues.watch_retries(queue);
             }
             Fact::Annotated {
                 queue,
@@ -316,6 +318,7 @@ impl Shard {
             self.queues.forget_removed_deliveries(id);
         }
         self.queues.over_limit.forget_queue(id);
+        self.queues.retrying.remove(&id);
         self.monitoring.forget_queue(id);
         if let Some(deadline) = queue.timer {
             self.queues.timers.remove(&(deadline, id));

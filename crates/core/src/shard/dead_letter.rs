@@ -56,9 +56,10 @@ enum DeadLetterRoute {
 enum DeadLetterResult {
     /// The entry has left its queue: its message was either enqueued in the targets or dropped.
     Done,
-    /// The entry waits for room in these queues or, if the list is empty, for a route or disk
-    /// space.
+    /// The entry waits for room in these queues or, if the list is empty, for a route.
     Refused(Vec<QueueId>),
+    /// The entry waits for disk space, and later dead letters for these queues wait behind it.
+    DiskFull(Vec<QueueId>),
 }
 
 /// The conditions under which a dead letter waits in its source queue instead of being dropped.
@@ -93,11 +94,21 @@ impl WaitRules {
         }
     }
 
+    /// Whether the dead letter waits behind earlier ones for the same targets.
+    fn keeps_order(&self) -> bool {
+        self.waits_for_capacity || self.waits_for_block
+    }
+
     /// Returns the refusal if the dead letter must wait after this admission.
-    fn refusal_for(&self, admission: &AdmissionResult) -> Option<DeadLetterResult> {
+    fn refusal_for(
+        &self,
+        admission: &AdmissionResult,
+        targets: &[QueueId],
+    ) -> Option<DeadLetterResult> {
         if admission.is_disk_full {
             // The message stays queued until the move can be journaled.
-            return Some(DeadLetterResult::Refused(Vec::new()));
+            let ordered_targets = if self.keeps_order() { targets } else { &[] };
+            return Some(DeadLetterResult::DiskFull(ordered_targets.to_vec()));
         }
         let must_wait = self.waits_for_capacity && !admission.refused_by.is_empty();
         must_wait.then(|| DeadLetterResult::Refused(admission.refused_by.clone()))
@@ -192,6 +203,10 @@ impl Shard {
                     .postpone_dead_letter(cx, id, slot, attempt, &full_targets);
                 self.wait_for_capacity_in_targets(id, &full_targets, message);
             }
+            DeadLetterResult::DiskFull(targets) => {
+                self.queues
+                    .postpone_dead_letter(cx, id, slot, attempt, &targets);
+            }
         }
     }
 
@@ -248,7 +263,7 @@ impl Shard {
         // To preserve order, a dead letter waits behind earlier ones that the same targets have
         // refused.
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
-            && (rules.waits_for_capacity || rules.waits_for_block)
+            && rules.keeps_order()
         {
             let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
             if !blocking.is_empty() {
@@ -277,7 +292,7 @@ impl Shard {
         let mut pending = PendingEntries::default();
         pending.chunks = chunks;
         let admission = self.admit_dead_letter(cx, &publish, atomic, &mut pending);
-        if let Some(refusal) = rules.refusal_for(&admission) {
+        if let Some(refusal) = rules.refusal_for(&admission, &publish.targets) {
             return refusal;
         }
         self.handle_target_refusals(id, &admission, &publish, None);

@@ -105,6 +105,8 @@ pub(crate) struct Queues {
     /// Whether the current publish was resent after a change of leader. Unless the message is
     /// stored, the previous leader may already have delivered it.
     pub(crate) is_resent_publish: bool,
+    /// See `Shard::set_commits_stalled`.
+    pub(crate) have_commits_stalled: bool,
     /// The arrival time that new entries get, in seconds since 1970, or 0 if it is unknown.
     pub(crate) arrival_second: u32,
 }
@@ -135,6 +137,7 @@ impl Queues {
             feature_level: crate::feature_level::UNRESTRICTED,
             has_transient_messages: false,
             is_resent_publish: false,
+            have_commits_stalled: false,
             arrival_second: 0,
         }
     }

@@ -76,6 +76,13 @@ impl Shard {
         self.settings.clock_lead_ms = lead_ms;
     }
 
+    /// Sets whether output has waited unusually long for a commit. Meanwhile, [`Shard::expire`] allows no
+    /// further deliveries from a queue with a rate.
+    #[doc(hidden)]
+    pub fn set_commits_stalled(&mut self, have_stalled: bool) {
+        self.queues.have_commits_stalled = have_stalled;
+    }
+
     /// Runs a bounded amount of the work that is due. [`Shard::deadline`] reports whether more
     /// remains.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
@@ -219,7 +226,12 @@ impl Queues {
         if let Some(queue) = self.by_id.get_mut(&id)
             && queue.has_controls()
         {
-            queue.advance_delivery_schedule(now);
+            // Deliveries would collect behind the waiting output, and would then be sent together.
+            if self.have_commits_stalled {
+                queue.postpone_delivery(now);
+            } else {
+                queue.advance_delivery_schedule(now);
+            }
             self.schedule_queue(id);
         }
     }

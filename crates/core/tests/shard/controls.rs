@@ -56,6 +56,20 @@ fn late_timers_meet_a_high_rate_but_a_gap_or_a_restart_gives_no_burst() {
 }
 
 #[test]
+fn a_rate_saves_up_no_deliveries_while_commits_have_stalled() {
+    let mut world = backlog(rate("20/s"), 100);
+    assert_eq!(deliveries(&world.consume(key(1, 1), "q", "a")), 1);
+    world.shard.set_commits_stalled(true);
+    for _ in 0..40 {
+        assert_eq!(deliveries(&world.tick(50)), 0);
+    }
+    world.shard.set_commits_stalled(false);
+    for _ in 0..3 {
+        assert_eq!(deliveries(&world.tick(50)), 1);
+    }
+}
+
+#[test]
 fn the_rate_is_not_the_reason_for_the_backlog_of_a_slow_consumer() {
     let mut world = backlog(rate("10/s"), 5);
     world.qos(key(1, 1), 1);

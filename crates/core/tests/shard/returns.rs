@@ -306,34 +306,101 @@ fn an_entry_awaiting_retry_survives_a_purge_but_not_a_queue_deletion() {
     assert!(world.log.references.iter().all(|needed| *needed == 0));
 }
 
+pub(crate) fn limit_retries(world: &mut World) {
+    let mut effects = Vec::new();
+    world
+        .shard
+        .limit_retries(world.now, 120, &mut world.log, &mut effects);
+    world.shard.finish(&mut world.log);
+}
+
 #[test]
-fn a_queue_with_too_many_waiting_retries_delivers_only_those() {
-    let limit_retries = |world: &mut World| {
-        let mut effects = Vec::new();
-        world
-            .shard
-            .limit_retries(world.now, 120, &mut world.log, &mut effects);
-        world.shard.finish(&mut world.log);
-    };
+fn a_queue_with_too_many_waiting_retries_delivers_only_as_those_become_due() {
     let mut world = World::new();
     world.declare_counting("work", &delayed(b"all", 50, 50));
     world.publish_each("work", &["x"; 200]);
     for _ in 0..150 {
         world.fail("work");
     }
+    world.restart();
     assert!(world.shard.count_waiting_retries().eq([150]));
     limit_retries(&mut world);
     assert_eq!(world.take_counted("work"), None);
 
     world.tick(50);
     for _ in 0..150 {
-        let retry = world.take_counted("work").unwrap();
-        world.ack(key(1, 1), retry.tag);
+        world.fail("work");
     }
+    assert!(world.shard.count_waiting_retries().eq([150]));
     assert_eq!(world.take_counted("work"), None);
+
+    world.tick(50);
+    assert_eq!(world.drain("work").len(), 200);
     limit_retries(&mut world);
-    assert_eq!(world.drain("work").len(), 50);
     assert_eq!(world.shard.count_waiting_retries().count(), 0);
+}
+
+#[test]
+fn deliveries_that_a_worker_already_holds_do_not_all_become_waiting_retries() {
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    world.checks_each = false;
+    world.declare_counting("work", &delayed(b"all", 5000, 5000));
+    world.publish_each("work", &vec!["x"; 3000]);
+    let tags: Vec<_> = (0..3000)
+        .map(|_| world.take_counted("work").unwrap().tag)
+        .collect();
+    for (number, tag) in tags.into_iter().enumerate() {
+        if number == 150 {
+            limit_retries(&mut world);
+        }
+        world.give_back(key(1, 1), tag, Rejection::Reject);
+    }
+    assert!(world.shard.count_waiting_retries().eq([150 + 2048]));
+    assert_eq!(world.take_counted("work"), None, "the others wait too");
+    world.tick(5000);
+    assert_eq!(world.drain("work").len(), 3000);
+}
+
+#[test]
+fn the_estimate_of_a_checkpoint_follows_unacknowledged_and_returned_entries() {
+    let assert_close = |world: &World, state: &str| {
+        let (_, facts) = world.checkpoint();
+        let bytes = facts.iter().map(Vec::len).sum::<usize>() as u64;
+        let estimate = world.shard.checkpoint_bytes();
+        assert!(
+            (bytes..4 * bytes + 100_000).contains(&estimate),
+            "{state}: {estimate} for {bytes}"
+        );
+    };
+    for (is_regular, is_delayed) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut world = World::with(ShardSettings {
+            credit_bytes: 1 << 30,
+            ..ShardSettings::default()
+        });
+        world.checks_each = false;
+        let kind: &[u8] = if is_delayed { b"all" } else { b"returned" };
+        world.declare_counting("work", &delayed(kind, 500_000, 500_000));
+        for number in 0..20_000 {
+            let length = if is_regular { 1 } else { number % 300 };
+            world.publish("", "work", &"x".repeat(length));
+        }
+        let tags: Vec<_> = (0..20_000)
+            .map(|_| world.take_counted("work").unwrap().tag)
+            .collect();
+        assert_close(&world, "unacknowledged");
+        for tag in tags {
+            world.now += u64::from(!is_regular);
+            if is_regular || tag % 7 > 0 {
+                world.give_back(key(1, 1), tag, Rejection::Reject);
+            } else {
+                world.ack(key(1, 1), tag);
+            }
+        }
+        assert_close(&world, "returned");
+    }
 }
 
 #[test]

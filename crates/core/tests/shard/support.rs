@@ -23,6 +23,8 @@ pub(crate) struct Records {
     /// The reference count of each record, as the shard reports it.
     pub(crate) references: Vec<u32>,
     pub(crate) full: bool,
+    /// If set, the disk has room only for messages of up to this size.
+    pub(crate) room_bytes: Option<u64>,
     /// If set, checkpoints must not grow, and this collects the refused sizes.
     pub(crate) refused_growth: Option<RefCell<Vec<u64>>>,
     /// The number of records before the current batch, if a test tracks it.
@@ -91,8 +93,8 @@ impl Log for Records {
         }
     }
 
-    fn has_room(&self, _bytes: u64) -> bool {
-        !self.full
+    fn has_room(&self, bytes: u64) -> bool {
+        !self.full && self.room_bytes.is_none_or(|room_bytes| bytes <= room_bytes)
     }
 
     fn may_grow(&self, bytes: u64) -> bool {

@@ -62,6 +62,58 @@ impl World {
 }
 
 #[test]
+fn a_queue_with_too_many_waiting_dead_letters_delivers_only_as_those_leave() {
+    let mut world = World::new();
+    world.declare_full("dead");
+    world.declare_dead_lettering("work", "dead", &[AT_LEAST_ONCE]);
+    world.publish_each("work", &["x"; 150]);
+    world.reject_all("work");
+    world.publish_each("work", &["y"; 2]);
+    crate::returns::limit_retries(&mut world);
+    assert_eq!(world.take("work", false), None);
+
+    world.take("dead", true).unwrap();
+    world.tick_until_still();
+    assert!(world.take("work", false).is_some());
+    assert_eq!(world.take("work", false), None);
+}
+
+#[test]
+fn the_limit_on_waiting_dead_letters_also_delays_expiry() {
+    let mut world = World::new();
+    world.checks_each = false;
+    world.declare_full("dead");
+    let ttl = ("x-message-ttl", Value::I32(10));
+    world.declare_dead_lettering("work", "dead", &[AT_LEAST_ONCE, ttl]);
+    let expire = |world: &mut World| {
+        world.publish_each("work", &["x"; 1000]);
+        for _ in 0..10 {
+            world.tick(20);
+        }
+    };
+    expire(&mut world);
+    crate::returns::limit_retries(&mut world);
+    expire(&mut world);
+    assert!(world.shard.count_waiting_retries().eq([1000]));
+}
+
+#[test]
+fn dead_letters_keep_their_order_on_a_full_disk() {
+    let mut world = World::new();
+    world.declare("dead");
+    world.declare_dead_lettering("work", "dead", &[]);
+    let long = "x".repeat(3000);
+    world.publish_each("work", &[&long, "short"]);
+    world.log.room_bytes = Some(2000);
+    world.reject_all("work");
+    assert_eq!(world.take("dead", true), None);
+    world.log.room_bytes = None;
+    world.tick(5000);
+    world.tick_until_still();
+    assert_eq!(world.drain("dead"), [&long, "short"]);
+}
+
+#[test]
 fn pending_rejected_dead_letters_survive_a_restart() {
     for how in RESTARTS {
         let mut world = World::new();

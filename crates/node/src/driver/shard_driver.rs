@@ -6,6 +6,7 @@ mod access;
 mod audit;
 mod batch;
 mod blocks;
+mod commit_wait;
 mod controls;
 mod detached;
 mod ingest;
@@ -45,6 +46,7 @@ use tokio::sync::{Notify, mpsc};
 
 pub use self::batch::{Batch, FlushList};
 pub use self::blocks::BlockReport;
+use self::commit_wait::CommitWait;
 pub use self::link_admission::LinkAdmission;
 use self::lock::TimedMutex;
 pub use self::moves::AdmissionGuard;
@@ -132,6 +134,7 @@ struct State {
     parked: Vec<Arc<ConnectionHandle>>,
     /// The deadline that the timer is set to.
     timer_deadline: u64,
+    commit_wait: CommitWait,
     meters: Meters,
     presence: PresenceQueue,
     /// The user of each subscription through the HTTP API.
@@ -165,6 +168,7 @@ impl ShardDriver {
                 connections: Map::default(),
                 parked: Vec::new(),
                 timer_deadline: u64::MAX,
+                commit_wait: CommitWait::default(),
                 meters: Meters::default(),
                 presence: PresenceQueue::default(),
                 viewer_identities: BTreeMap::new(),

@@ -119,7 +119,7 @@ pub struct Alarms {
     pub(crate) is_memory_near_limit: AtomicBool,
     /// The unacknowledged deliveries that all clients may hold together; 0 means unlimited.
     pub(crate) unacked_max: AtomicU64,
-    /// Whether some queues may be withholding new messages because of their waiting retries.
+    /// Whether some queues may be limited because of their waiting retries.
     pub(crate) limits_retries: AtomicBool,
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,

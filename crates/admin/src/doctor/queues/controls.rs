@@ -23,13 +23,23 @@ pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<E
                 remedy: resume_advice(host, queue),
             });
         }
+        DeliveryControl::WaitingRetries if queue.waiting_dead_letters > queue.unsettled / 2 => {
+            return Some(Explanation {
+                cause: "Memory or disk space is short and many of its dead letters wait for their target, so it \
+                        delivers only as those leave"
+                    .to_owned(),
+                remedy: "Create the queue for its dead letters, or make room in it, and find out \
+                         why its messages become dead letters"
+                    .to_owned(),
+            });
+        }
         DeliveryControl::WaitingRetries => {
             return Some(Explanation {
-                cause: "Memory is short and many of its messages wait for a retry, so it delivers \
-                        only those"
+                cause: "Memory or disk space is short and many of its messages wait for a retry, so it delivers \
+                        only as those become due"
                     .to_owned(),
-                remedy: "Find out why its consumers return the messages. It delivers the others \
-                         once the retries succeed"
+                remedy: "Find out why its consumers return the messages. The limit ends \
+                         once the retries succeed. A purge does not remove them, but deleting the queue does"
                     .to_owned(),
             });
         }

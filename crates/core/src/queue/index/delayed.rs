@@ -50,7 +50,10 @@ impl DelayedRetries {
 
     /// Iterates over the delayed entries from sequence `first` onward, each with the time at which
     /// its retry delay ends.
-    pub(super) fn iter_from(&self, first: Sequence) -> impl Iterator<Item = &(u64, LoadedItem)> {
+    pub(super) fn iter_from(
+        &self,
+        first: Sequence,
+    ) -> impl DoubleEndedIterator<Item = &(u64, LoadedItem)> {
         self.entries.range(first..).map(|(_, entry)| entry)
     }
 

@@ -8,8 +8,8 @@ use crate::shard::Shard;
 /// The checkpoint size of one deduplication key.
 const DEDUPLICATION_KEY_BYTES: u64 = 20;
 
-/// The typical checkpoint size of an entry that waits to be dead-lettered.
-const PENDING_DEAD_LETTER_BYTES: u64 = 16;
+/// The typical checkpoint size of a range of entries that wait to be dead-lettered.
+const DEAD_LETTER_RANGE_BYTES: u64 = 16;
 
 /// The estimated checkpoint size of an empty shard.
 const BASE_BYTES: u64 = 4096;
@@ -115,7 +115,10 @@ fn declaration_bytes(queue: &Queue) -> u64 {
 fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
     let arguments = queue.definition.arguments.as_bytes().len() as u64;
     let keys = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count();
-    let dead_letters = PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
+    let dead_letters = queue
+        .pending_dead_letters
+        .as_ref()
+        .map_or(0, |pending| DEAD_LETTER_RANGE_BYTES * pending.range_count());
     let session = queue.role.session().map_or(0, session_checkpoint_bytes);
     let stream = queue
         .role

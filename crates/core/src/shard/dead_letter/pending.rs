@@ -15,6 +15,7 @@ use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
+use crate::shard::deliver::retry_memory::RETRY_COUNT_MIN;
 use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::QueueRef;
 use crate::shard::{DiscardReason, Queues};
@@ -43,6 +44,9 @@ impl Queues {
             .push(sequence, reason);
         // The entry no longer blocks the later messages of its message group.
         queue.settle_in_message_group(sequence);
+        if queue.pending_dead_letter_count() >= RETRY_COUNT_MIN {
+            self.retrying.insert(queue_ref.id);
+        }
         self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
     }
 
@@ -67,6 +71,9 @@ impl Queues {
         queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(&ranges);
+        }
+        if queue.pending_dead_letter_count() > PendingDeadLetters::UNTRIED_MAX as u64 {
+            self.retrying.insert(id);
         }
     }
 

@@ -179,10 +179,7 @@ impl Queues {
                 queue.index.compact_requeued_entries();
                 return false;
             }
-            if let Some((mut requeue, requested_at)) = queue.take_next_deferred_requeue() {
-                if queue.withholds_new() {
-                    skip_retry_delay(queue, &mut requeue);
-                }
+            if let Some((requeue, requested_at)) = queue.take_next_deferred_requeue() {
                 self.requeue_entry(monitoring, requested_at, id, slot, requeue);
             }
         }
@@ -208,12 +205,15 @@ impl Queues {
         now: u64,
         id: QueueId,
         slot: SlotIndex,
-        requeue: DeferredRequeue,
+        mut requeue: DeferredRequeue,
     ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let is_requeued = if queue.settings.counts_requeues {
+            if queue.has_too_many_retries() {
+                skip_retry_delay(queue, &mut requeue);
+            }
             self.requeue_with_delivery_count(monitoring, now, id, slot, requeue)
         } else {
             queue.requeue(requeue.sequence)

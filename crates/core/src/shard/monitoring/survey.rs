@@ -77,15 +77,20 @@ impl Shard {
         ))
     }
 
-    /// Returns the memory of the waiting messages of dormant sessions, among the [`QUEUES_PER_SCAN`]
+    /// Estimates the memory of the offline sessions that are dormant, among the [`QUEUES_PER_SCAN`]
     /// slots from `start`. Returns `None` past the last slot.
     #[doc(hidden)]
     pub fn offline_session_memory_bytes(&self, start: usize) -> Option<u64> {
         let queues = &self.queues.by_id;
         let sessions = queues.dormant_in_slots(start, QUEUES_PER_SCAN);
-        let measurements = sessions.map(|session| Measurement::of(queues, session.id));
-        let offline = measurements.filter(|session| session.is_offline_session);
-        (start <= queues.slot_count()).then(|| offline.map(|session| session.memory_bytes).sum())
+        let sizes = sessions
+            .filter(|session| !session.is_connected())
+            .map(|session| {
+                // The size in a checkpoint includes the subscriptions and a delayed will.
+                let entry_bytes = Measurement::of(queues, session.id).memory_bytes;
+                size_of_val(session) as u64 + entry_bytes.max(session.checkpoint_bytes())
+            });
+        (start <= queues.slot_count()).then(|| sizes.sum())
     }
 
     /// Blocks a backlog that a survey has found. The block ends like any other. Offline sessions that

@@ -307,7 +307,10 @@ impl Batch<'_> {
 
     /// Runs the shard's timed work that is due, such as message expiry.
     pub fn run_timers(&mut self, flush_list: &mut FlushList) {
+        let committed = self.driver.commit_progress.committed();
+        let has_stalled = self.state.commit_wait.has_stalled(committed, self.now_ms);
         let (shard, mut effects, log) = self.parts(flush_list);
+        shard.set_commits_stalled(has_stalled);
         shard.expire(effects.now_ms, log, &mut effects);
         drop(effects);
         // The calling timer sleeps until this deadline.
@@ -401,8 +404,13 @@ impl Batch<'_> {
 
     /// Requests the commits for which the output of this batch waits.
     fn request_awaited_commits(&mut self) {
-        if self.outbounds.awaited_index > self.driver.commit_progress.committed() {
-            self.log.mark_awaited(self.outbounds.awaited_index);
+        let awaited = self.outbounds.awaited_index;
+        let committed = self.driver.commit_progress.committed();
+        if awaited > committed {
+            self.log.mark_awaited(awaited);
+            self.state
+                .commit_wait
+                .record(awaited, committed, self.now_ms);
         }
         if let Some(index) = self.barrier.awaited_index()
             && let Some(proposal) = self.log.proposal()

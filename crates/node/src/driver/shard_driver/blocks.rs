@@ -162,7 +162,7 @@ impl ShardDriver {
             .max_by_key(|(_, bytes)| *bytes)
     }
 
-    /// Returns the memory that the waiting messages of offline MQTT sessions take.
+    /// Estimates the memory that offline MQTT sessions take.
     pub fn offline_session_memory_bytes(&self) -> u64 {
         (0..)
             .step_by(QUEUES_PER_SCAN)

@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use menzil_base::log;
-use menzil_core::UnackedUsage;
+use menzil_core::{Stage, UnackedUsage};
 
 use crate::driver::Node;
 use crate::resources::alarms::ResourceUsage;
@@ -16,6 +16,10 @@ use crate::resources::alarms::ResourceUsage;
 const DELIVERY_BYTES: u64 = 170;
 /// The same for a message that waits for a delayed retry.
 const RETRY_BYTES: u64 = 250;
+/// The disk space of an irregular one in the checkpoints and their reserves.
+const RETRY_DISK_BYTES: u64 = 80;
+/// Fewer waiting retries are not limited for disk space, because their queues could free much more.
+const DISK_BUDGET_MIN: u64 = 4 * BUDGET_MIN;
 /// Unacknowledged deliveries may always use this fraction of the watermark.
 const WATERMARK_DIVISOR: u64 = 8;
 /// The lowest budget, which is the highest prefetch limit of AMQP 0-9-1.
@@ -41,10 +45,27 @@ fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
     usage.memory_limit > 0 && usage.memory_used > usage.memory_limit / 100 * percent
 }
 
+/// Returns how many retries may wait on the node, or `u64::MAX` if no space is short.
+fn retry_budget(node: &Node, usage: &ResourceUsage, was_limiting: bool) -> u64 {
+    let in_memory = if is_memory_short(usage, was_limiting) {
+        (usage.memory_limit / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN)
+    } else {
+        u64::MAX
+    };
+    let disk = node.alarms.pressure.lock().disk;
+    let on_disk = match disk {
+        Stage::Blocking { headroom_bytes } => {
+            (headroom_bytes / RETRY_DISK_BYTES).max(DISK_BUDGET_MIN)
+        }
+        Stage::Throttling | Stage::Normal => u64::MAX,
+    };
+    in_memory.min(on_disk)
+}
+
 fn limit_retries(node: &Node, usage: &ResourceUsage) {
     let was_limiting = node.alarms.limits_retries.load(Relaxed);
-    let is_short = is_memory_short(usage, was_limiting);
-    if !is_short && !was_limiting {
+    let budget = retry_budget(node, usage, was_limiting);
+    if budget == u64::MAX && !was_limiting {
         return;
     }
     let mut counts = Vec::new();
@@ -56,9 +77,8 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
             affected.push(shard);
         }
     }
-    let budget = (usage.memory_limit / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN);
     let total: u64 = counts.iter().sum();
-    let is_limiting = is_short && total > budget;
+    let is_limiting = total > budget;
     let count_max = if is_limiting {
         fair_share(counts, budget)
     } else {
@@ -70,8 +90,8 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
     node.alarms.limits_retries.store(is_limiting, Relaxed);
     if is_limiting && !was_limiting && node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
-            "memory is near memory_high_watermark: queues with many waiting retries deliver no new \
-             messages until those succeed; `menzil doctor` names them",
+            "memory or disk space is short: queues with many waiting retries or dead letters \
+             deliver only as those leave; `menzil doctor` names them",
             &[("waiting_retries", &total)],
         );
     }
