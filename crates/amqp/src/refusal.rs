@@ -389,7 +389,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             "the disk is full: free some space, or let consumers drain their queues".to_owned(),
         ),
         Refusal::BlockedReplay(reason) => precondition_failed(format!(
-            "bind again later, or replay fewer messages, because the queue is blocked: {reason}"
+            "{reason}; bind again later, or replay fewer messages"
         )),
         Refusal::LimitReached { what, limit } => precondition_failed(format!(
             "number of {what} has reached the maximum ({limit})"

@@ -52,6 +52,12 @@ pub trait Log {
         false
     }
 
+    /// Measures the free disk space. This takes a system call.
+    #[doc(hidden)]
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether the current batch of commands may have appended a fact.
     #[doc(hidden)]
     fn has_appended(&self) -> bool {

@@ -294,8 +294,8 @@ pub enum Refusal {
     StreamPurge(Name),
     /// The disk is full: nothing durable can be declared or bound.
     NoRoom,
-    /// A new binding would replay many messages into a blocked backlog, or beyond `max-bytes`. The text is
-    /// the reason for the block.
+    /// A new binding would replay many messages into a blocked backlog, beyond `max-bytes`, or with too
+    /// little space left. The text is the reason.
     #[doc(hidden)]
     BlockedReplay(Arc<str>),
     /// A limit of the broker was reached.

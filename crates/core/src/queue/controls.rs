@@ -7,6 +7,7 @@
 use menzil_model::{Fact, Name, QueueId};
 
 use super::rate::DeliverySchedule;
+use super::retry_limit::RetryLimit;
 use super::{Queue, Settings};
 
 /// The section of the metadata records (`Fact::Catalogued`) that store pauses.
@@ -21,7 +22,7 @@ pub enum DeliveryControl {
     Rate,
     /// `max-unacked`.
     MaxUnacked,
-    /// Space is short, and too many of the queue's messages wait for a retry or a dead-letter target.
+    /// Memory is short, and too many of the queue's messages wait for a retry or a dead-letter target.
     WaitingRetries,
 }
 
@@ -29,8 +30,7 @@ pub enum DeliveryControl {
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryControls {
     is_paused: bool,
-    /// The node's limit on the waiting retries and the unacknowledged deliveries together.
-    retry_count_max: Option<u64>,
+    retry_limit: Option<RetryLimit>,
     schedule: Option<DeliverySchedule>,
     /// The unacknowledged entries of a shared subscription that are assigned to offline members.
     offline_assignment_count: u64,
@@ -67,27 +67,29 @@ impl Queue {
         self.drop_unused_controls();
     }
 
-    /// Returns the node's limit on the queue's waiting retries.
-    pub(crate) fn retry_count_max(&self) -> Option<u64> {
-        self.controls.as_ref()?.retry_count_max
+    pub(crate) fn retry_limit(&self) -> Option<RetryLimit> {
+        self.controls.as_ref()?.retry_limit
     }
 
-    pub(crate) fn set_retry_count_max(&mut self, count_max: Option<u64>) {
-        self.controls.get_or_insert_default().retry_count_max = count_max;
+    pub(crate) fn set_retry_limit(&mut self, limit: Option<RetryLimit>) {
+        self.controls.get_or_insert_default().retry_limit = limit;
         self.drop_unused_controls();
+        if let Some(dead_letters) = &mut self.pending_dead_letters {
+            dead_letters.set_count_max(limit.map(|limit| limit.count_max));
+        }
     }
 
     /// Whether a further waiting retry would exceed the node's limit.
     pub(crate) fn has_too_many_retries(&self) -> bool {
-        self.retry_count_max()
-            .is_some_and(|count_max| self.index.delayed_count() >= count_max)
+        self.retry_limit()
+            .is_some_and(|limit| self.index.delayed_count() >= limit.count_max)
     }
 
     /// Returns how many further deliveries could wait for a retry within the node's limit.
     fn allowed_by_retries(&self) -> u64 {
-        self.retry_count_max().map_or(u64::MAX, |count_max| {
-            count_max.saturating_sub(self.index.delayed_count() + self.index.unsettled_count())
-        })
+        let used_count = self.index.delayed_count() + self.index.unsettled_count();
+        self.retry_limit()
+            .map_or(u64::MAX, |limit| limit.count_max.saturating_sub(used_count))
     }
 
     /// Adapts the controls to changed settings.
@@ -101,10 +103,7 @@ impl Queue {
     }
 
     fn drop_unused_controls(&mut self) {
-        if !self.is_paused()
-            && self.retry_count_max().is_none()
-            && !self.settings.limits_deliveries()
-        {
+        if !self.is_paused() && self.retry_limit().is_none() && !self.settings.limits_deliveries() {
             self.controls = None;
         }
     }

@@ -9,7 +9,8 @@
 //!
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
 //! ready, but are not delivered, until there is room. Rejected entries are always accepted, because
-//! they were already held as unacknowledged.
+//! they were already held as unacknowledged. They are not tried until there is room, because a refused
+//! entry takes twice the memory.
 //!
 //! Each entry has two numbers of type [`Sequence`]: its position in the queue, and its *insertion
 //! number*, which is its position among the dead letters.
@@ -38,6 +39,8 @@ pub(crate) struct PendingDeadLetters {
     next_in_range: u64,
     /// The number of ranges that have been added.
     added_range_count: u64,
+    /// The generation of the topology at the last attempts.
+    topology_generation: u64,
 }
 
 /// The next entry to dead-letter.
@@ -177,7 +180,9 @@ impl PendingDeadLetters {
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
         let (retried_target, number, entry) = match self.wait_lists.next_due_retry(now) {
             Some((target, number)) => (Some(target), number, self.refused.get(&number)),
-            None if self.wait_lists.is_reading_from_disk() => return None,
+            None if self.wait_lists.is_reading_from_disk() || self.wait_lists.is_full() => {
+                return None;
+            }
             None => (
                 None,
                 Sequence(self.first_untried_number),
@@ -295,6 +300,16 @@ impl PendingDeadLetters {
             self.wait_lists.record_disk_read_started(target, retry_at);
         }
         attempt.retried_target.is_some()
+    }
+
+    /// Retries the entries that wait for a route if the topology has changed, so that untried ones do not
+    /// overtake them.
+    pub(crate) fn retry_unroutable_first(&mut self, topology_generation: u64) {
+        if std::mem::replace(&mut self.topology_generation, topology_generation)
+            != topology_generation
+        {
+            self.wait_lists.retry_target_queue_now(NO_QUEUE);
+        }
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.

@@ -20,6 +20,7 @@
 //! - At least one of `tail` and `packed_tail` is empty.
 
 mod checkpoint;
+mod checkpoint_size;
 mod dead_letters;
 mod delayed;
 mod dormant;

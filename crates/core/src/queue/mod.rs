@@ -32,6 +32,7 @@ mod page;
 mod rate;
 mod releases;
 mod requeuing;
+pub(crate) mod retry_limit;
 mod role;
 mod sequencing;
 mod settings;

@@ -27,7 +27,7 @@ pub(crate) struct RefusedMessageLists {
     targets_being_read: Vec<QueueId>,
     /// Whether [`EXTENDED_WAITING_MESSAGES_MAX`] applies.
     pub(crate) is_extended: bool,
-    /// A lower limit that the node has set, because its space is short.
+    /// A lower limit that the node has set, because its memory is short.
     pub(crate) lowered_count_max: Option<usize>,
 }
 

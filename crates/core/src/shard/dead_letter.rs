@@ -144,6 +144,7 @@ impl Shard {
         let mut has_progressed = self.queues.dead_letter_excess_entries(id, slot);
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot) {
             pending_letters.record_disk_read_completed();
+            pending_letters.retry_unroutable_first(self.topology.generation());
         }
         loop {
             let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {

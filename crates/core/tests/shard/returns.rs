@@ -312,6 +312,7 @@ pub(crate) fn limit_retries(world: &mut World) {
         .shard
         .limit_retries(world.now, 120, &mut world.log, &mut effects);
     world.shard.finish(&mut world.log);
+    world.answered(effects);
 }
 
 #[test]

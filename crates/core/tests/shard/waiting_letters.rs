@@ -1,7 +1,7 @@
 //! Dead letters that wait for their target queue survive restarts and are never redelivered from
 //! their source queue.
 
-use menzil_core::{Rejection, Request};
+use menzil_core::{Rejection, Request, ShardSettings};
 use menzil_model::fact::Content;
 use menzil_model::{DeliveryTag, Fact, Value};
 
@@ -79,6 +79,37 @@ fn a_queue_with_too_many_waiting_dead_letters_delivers_only_as_those_leave() {
 }
 
 #[test]
+fn a_retry_loop_of_full_queues_continues_under_the_limit_on_waiting_dead_letters() {
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    world.checks_each = false;
+    let length = ("x-max-length", Value::I32(600));
+    let ttl = ("x-message-ttl", Value::I32(10));
+    world.declare_dead_lettering("work", "wait", &[REFUSES, length]);
+    world.declare_dead_lettering("wait", "work", &[REFUSES, length, ttl]);
+    for _ in 0..5 {
+        world.publish_each("work", &["x"; 600]);
+        world.reject_all("work");
+    }
+    world.publish_each("work", &["x"; 600]);
+    for _ in 0..20 {
+        world.tick(20);
+        crate::returns::limit_retries(&mut world);
+    }
+    assert_eq!(world.shard.count_waiting_retries().count(), 2);
+
+    let mut taken_count = 0;
+    for _ in 0..100 {
+        taken_count += world.drain("work").len();
+        world.tick(1000);
+        crate::returns::limit_retries(&mut world);
+    }
+    assert_eq!(taken_count, 3600);
+}
+
+#[test]
 fn the_limit_on_waiting_dead_letters_also_delays_expiry() {
     let mut world = World::new();
     world.checks_each = false;
@@ -95,6 +126,27 @@ fn the_limit_on_waiting_dead_letters_also_delays_expiry() {
     crate::returns::limit_retries(&mut world);
     expire(&mut world);
     assert!(world.shard.count_waiting_retries().eq([1000]));
+}
+
+#[test]
+fn recovered_dead_letters_keep_their_order_if_their_route_appears_while_they_are_tried() {
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    world.checks_each = false;
+    world.declare_dead_lettering("work", "dead", &[AT_LEAST_ONCE]);
+    let bodies: Vec<_> = (0..5000).map(|number| number.to_string()).collect();
+    world.fill("", "work", &bodies);
+    world.reject_all("work");
+    world.tick_until_still();
+    world.restart();
+    world.tick(1);
+    world.declare("dead");
+    for _ in 0..20 {
+        world.tick(1000);
+    }
+    assert!(world.drain("dead") == bodies);
 }
 
 #[test]
@@ -201,7 +253,7 @@ fn many_pending_expired_dead_letters_survive_a_restart() {
 
 #[test]
 fn a_clean_stop_records_dead_letters_that_await_a_read() {
-    let mut world = World::with(menzil_core::ShardSettings {
+    let mut world = World::with(ShardSettings {
         content_bytes_max: 0,
         ..Default::default()
     });

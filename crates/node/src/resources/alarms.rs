@@ -121,6 +121,8 @@ pub struct Alarms {
     pub(crate) unacked_max: AtomicU64,
     /// Whether some queues may be limited because of their waiting retries.
     pub(crate) limits_retries: AtomicBool,
+    /// How many retries may wait on this node, or `u64::MAX` if its memory is not short.
+    pub(crate) retry_budget: AtomicU64,
     /// Whether any connection may have bytes charged for throttling; see [`FlowControl`].
     pub(crate) has_throttled: AtomicBool,
     /// The input of all connections that a backlog blocks.
@@ -171,6 +173,7 @@ type MeasureCollections = fn(&Path, &Name) -> u64;
 pub(crate) struct ReplicaPressure {
     pub(crate) pressure: Pressure,
     pub(crate) write_charge_factor: u64,
+    pub(crate) retry_budget: Option<u64>,
     pub(crate) received_at: Instant,
 }
 
@@ -182,6 +185,7 @@ impl Alarms {
             is_memory_near_limit: AtomicBool::new(false),
             unacked_max: AtomicU64::new(0),
             limits_retries: AtomicBool::new(false),
+            retry_budget: AtomicU64::new(u64::MAX),
             has_throttled: AtomicBool::new(false),
             held_bytes: AtomicU64::new(0),
             checkpoint_bytes: AtomicU64::new(0),

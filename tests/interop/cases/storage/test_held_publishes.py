@@ -378,9 +378,9 @@ def test_the_next_leader_keeps_a_queue_that_a_blocked_publisher_has_renewed(scen
     assert "renewed" in [one["name"] for one in api.get("queues")]
 
 
-@pytest.mark.parametrize("change", ["move", "crash"])
-def test_the_next_leader_expires_only_the_large_queue_that_no_blocked_publisher_has_renewed(scene, change):
-    api, conn = scene.third.api(), scene.amqp(scene.entry, **NOTIFIED)
+@pytest.mark.parametrize(("change", "place"), [("move", "entry"), ("move", "leader"), ("crash", "entry")])
+def test_the_next_leader_expires_only_the_large_queue_that_no_blocked_publisher_has_renewed(scene, change, place):
+    api, conn = scene.third.api(), scene.amqp(getattr(scene, place), **NOTIFIED)
     expiring = {"durable": True, "arguments": {"x-expires": 15_000}}
     for queue in "renewed", "abandoned":
         api.put(f"queues/%2F/{queue}", expiring)
@@ -465,23 +465,25 @@ def test_two_sites_that_forward_to_each_other_continue_at_their_quotas(node, lin
         until(lambda site=site: site.length("unconsumed") == (20 if link == "federation" else 10))
 
 
-def test_a_blocked_queue_link_leaves_all_but_one_message_to_the_upstream(node):
+def test_a_blocked_queue_link_leaves_the_messages_to_the_upstream(node):
     up, down = Site(node(), "up"), Site(node(), "down")
-    for site in up, down:
-        site.declare("work")
+    up.declare("work", {"x-max-unacked": 1})
+    down.declare("work")
     down.federate("^work$", "queues", other={"uri": up.uri})
     down.links_run()
     block(down.api)
     up.publish("work", numbers(0, 50))
     worker = down.open()
     worker.call(1, "basic.consume", queue="work", no_ack=True)
-    until(lambda: up.length("work") < 50)
     until(lambda: "max-bytes" in str(down.api.get("links")))
-    assert up.bodies("work") == numbers(1, 50)
+    assert up.length("work") >= 49
+    with up.open() as conn:
+        conn.call(1, "basic.consume", queue="work", no_ack=True)
+        assert [conn.expect(1, "basic.deliver").body for _ in range(50)] == numbers(0, 50)
 
     up.publish("work", numbers(50, 60))
     down.api.delete(QUOTA)
-    assert [worker.expect(1, "basic.deliver").body for _ in range(11)] == numbers(0, 1) + numbers(50, 60)
+    assert [worker.expect(1, "basic.deliver").body for _ in range(10)] == numbers(50, 60)
 
 
 def test_a_restart_allows_no_new_excess_over_the_quota(node):

@@ -25,7 +25,7 @@ pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<E
         }
         DeliveryControl::WaitingRetries if queue.waiting_dead_letters > queue.unsettled / 2 => {
             return Some(Explanation {
-                cause: "Memory or disk space is short and many of its dead letters wait for their target, so it \
+                cause: "Memory is short and many of its dead letters wait for their target, so it \
                         delivers only as those leave"
                     .to_owned(),
                 remedy: "Create the queue for its dead letters, or make room in it, and find out \
@@ -35,7 +35,7 @@ pub(in crate::doctor) fn explain(host: &Host<'_>, queue: &QueueView) -> Option<E
         }
         DeliveryControl::WaitingRetries => {
             return Some(Explanation {
-                cause: "Memory or disk space is short and many of its messages wait for a retry, so it delivers \
+                cause: "Memory is short and many of its messages wait for a retry, so it delivers \
                         only as those become due"
                     .to_owned(),
                 remedy: "Find out why its consumers return the messages. The limit ends \

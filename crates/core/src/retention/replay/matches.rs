@@ -47,6 +47,17 @@ impl ReplayMatches {
         self.count
     }
 
+    /// Returns the size of the encoded matches that are not in the journal. Their queue may copy those.
+    pub(crate) fn memory_only_bytes(&self) -> u64 {
+        let sizes = self.runs.iter().map(|run| match run {
+            MatchedMessages::Stored(..) => 0,
+            MatchedMessages::MemoryOnly(messages) => {
+                messages.iter().map(|one| one.extent.total_bytes).sum()
+            }
+        });
+        sizes.sum()
+    }
+
     /// Appends a match, or prepends it if `prepend` is set. `prepend` must be the same in every
     /// call.
     pub(crate) fn add(&mut self, item: QueueItem, content: Option<Arc<Message>>, prepend: bool) {

@@ -110,6 +110,7 @@ impl Shard {
     /// exclusive queues, in that order.
     pub(crate) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         self.lockout.outdated_logins.remove(&connection);
+        self.forget_declarer(connection);
         let Some(state) = self.clients.connections.get(&connection) else {
             return;
         };

@@ -15,7 +15,7 @@ mod link_holds;
 mod logins;
 mod sources;
 pub(crate) mod users;
-pub(crate) mod waiting;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

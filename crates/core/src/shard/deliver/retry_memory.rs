@@ -1,9 +1,9 @@
-//! Keeps the messages that consumers have returned, and that now wait, from using up the node's space.
+//! Keeps the messages that consumers have returned, and that now wait, from using up the node's memory.
 //!
 //! *Waiting retries* are the entries that wait for a retry delay or for a dead-letter target. They are not
-//! paged, so a worker that returns every message would move a whole backlog into memory. Each checkpoint lists
-//! them too. While memory or disk space is short, a queue with too many of them is limited to about the
-//! number that it has. It then delivers or expires a message only for each one that stops waiting.
+//! paged, so a worker that returns every message would move a whole backlog into memory. While memory is
+//! short, a queue with too many of them gets a [`RetryLimit`] at about the number that it has. It then
+//! delivers or expires a message only for each one that stops waiting.
 //!
 //! Invariant: `Queues::retrying` includes every queue that has such a limit.
 
@@ -11,6 +11,7 @@ use menzil_model::QueueId;
 
 use crate::api::{Context, Effects, Log};
 use crate::queue::Queue;
+use crate::queue::retry_limit::RetryLimit;
 use crate::shard::queues::length_limit::REQUEUES_PER_CALL;
 use crate::shard::{Queues, Shard};
 
@@ -28,7 +29,7 @@ impl Shard {
             .map(|id| queues.by_id.get(id).map_or(0, waiting_count))
     }
 
-    /// Limits the queues with more than `count_max` waiting retries, and removes the limits of all others.
+    /// Calls [`Shard::set_retry_limits`], and then delivers what the limits allow.
     #[doc(hidden)]
     pub fn limit_retries(
         &mut self,
@@ -37,32 +38,36 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
+        self.set_retry_limits(now, count_max);
+        self.process_pending_work(&mut Context { now, log, effects });
+    }
+
+    /// Limits the queues with more than `count_max` waiting retries, and removes the limits of all others.
+    #[doc(hidden)]
+    pub fn set_retry_limits(&mut self, now: u64, count_max: u64) {
         for id in std::mem::take(&mut self.queues.retrying) {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 continue;
             };
             let count = waiting_count(queue);
-            let was_limited = queue.retry_count_max().is_some();
-            let is_limited = count > count_max.max(RETRY_COUNT_MIN);
-            if is_limited != was_limited {
-                let limit = count + held_count(queue);
-                queue.set_retry_count_max(is_limited.then_some(limit));
+            let previous = queue.retry_limit();
+            let limit = (count > count_max.max(RETRY_COUNT_MIN)).then(|| match previous {
+                Some(limit) => limit.reviewed(count, now),
+                None => RetryLimit::new(count, held_count(queue), now),
+            });
+            queue.set_retry_limit(limit);
+            if limit.is_some() != previous.is_some() {
                 // A cached route records whether its queues allow the fast path.
                 self.topology.invalidate_routes();
             }
-            let limit = queue.retry_count_max();
-            if let Some(dead_letters) = &mut queue.pending_dead_letters {
-                dead_letters.set_count_max(limit);
-            }
-            if was_limited {
-                // Dead letters that have left may have made room.
+            if previous.is_some() {
+                // There may be room again.
                 self.queues.schedule_queue(id);
             }
             if count >= RETRY_COUNT_MIN {
                 self.queues.retrying.insert(id);
             }
         }
-        self.process_pending_work(&mut Context { now, log, effects });
     }
 }
 

@@ -9,6 +9,7 @@ use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
 use super::stall::{StallCredit, StallLimit};
+use crate::api::Log;
 use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
 use crate::shard::dead_letter::is_temporary;
@@ -18,6 +19,8 @@ const SMALL_WILLS_MAX: u64 = 10_000;
 /// A device's state varies in length, so its retained message may grow by this much in a block.
 const REPLACEMENT_GROWTH_BYTES_MAX: u64 = 1024;
 const SHORT_TARGET_BYTES_MAX: u64 = 256 << 10;
+/// A replay may take the space before the alarm divided by this, and twice that share of the free disk space.
+const REPLAY_WEIGHT_FACTOR: u64 = 8;
 const SEARCHED_DESTINATIONS_MAX: usize = 200;
 
 /// Why a publish must wait.
@@ -279,6 +282,27 @@ impl Shard {
         let reason =
             BlockReason::from("low on disk: the transaction is too large for the remaining space");
         PublishBlock::new(reason.clone(), reason, Exemption::Nobody)
+    }
+
+    /// Returns why a replay that takes `bytes` of new space is too large. Its queue is usually new, and so
+    /// is not blocked.
+    pub(crate) fn find_shortage_for_replay(
+        &self,
+        log: &dyn Log,
+        bytes: u64,
+    ) -> Option<BlockReason> {
+        let pressure = self.monitoring.blocks.pressure;
+        let weight = bytes * REPLAY_WEIGHT_FACTOR;
+        let resource = Resource::ALL.into_iter().find(|resource| {
+            (bytes > 0 && pressure.get(*resource).blocks_weight(weight))
+                || (*resource == Resource::Disk
+                    && bytes > IGNORED_GROWTH_BYTES
+                    && log.free_bytes().is_some_and(|free| weight / 2 > free))
+        })?;
+        let resource = resource.name();
+        Some(block_reason(format!(
+            "low on {resource}: the replay is too large for the remaining space"
+        )))
     }
 
     /// A backlog has no weight before it grows, so ever new ones could fill the disk or the memory with

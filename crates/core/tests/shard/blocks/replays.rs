@@ -1,6 +1,6 @@
 //! Replays to new bindings near a limit and at the quota.
 
-use menzil_core::{Pressure, Refusal, Reply};
+use menzil_core::{Pressure, Refusal, Reply, Stage};
 use menzil_model::Value;
 
 use super::{KIB, LOW_DISK, review, world_with};
@@ -50,4 +50,15 @@ fn repeated_replays_block_their_queue_near_a_limit() {
         .take_while(|number| try_replay(&mut world, "abandoned", &number.to_string(), 64))
         .count();
     assert_eq!(accepted_count, 1);
+}
+
+#[test]
+fn a_replay_into_a_new_queue_is_refused_if_it_would_take_much_of_the_remaining_space() {
+    let mut world = world_with_history(&["first", "second"]);
+    let disk = Stage::Blocking {
+        headroom_bytes: 5000,
+    };
+    world.shard.set_pressure(Pressure { disk, ..LOW_DISK });
+    assert!(!try_replay(&mut world, "first", "", 64));
+    assert!(try_replay(&mut world, "second", "", 10));
 }

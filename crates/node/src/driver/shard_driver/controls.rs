@@ -27,6 +27,12 @@ impl ShardDriver {
         });
     }
 
+    /// As [`Self::limit_retries`], for a shard that has no clients yet.
+    pub(crate) fn limit_retries_at_start(&self, node: &Node, count_max: u64) {
+        let now_ms = self.now_ms(node);
+        self.state.lock().shard.set_retry_limits(now_ms, count_max);
+    }
+
     /// See [`menzil_core::Shard::limit_retries`].
     pub(crate) fn limit_retries(&self, node: &Node, count_max: u64) {
         self.with_batch(node, |batch, flush_list| {

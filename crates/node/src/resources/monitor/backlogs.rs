@@ -10,7 +10,7 @@ use menzil_base::log;
 use menzil_core::{BacklogKind, BacklogName, Stage, Survey, Weights};
 
 use super::replica_pressure::apply_pressure;
-use super::stored_blocks;
+use super::{stored_blocks, unacked};
 use crate::driver::Node;
 use crate::driver::shard_driver::{InstanceId, ShardDriver};
 
@@ -51,6 +51,7 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
     let mut shards: Vec<_> = shards.into_iter().collect();
     for shard in &shards {
         stored_blocks::restore_quota(node, shard);
+        unacked::limit_starting_shard(node, shard);
     }
     shards.retain(|shard| apply_pressure(node, shard).is_near_limit());
     if shards.is_empty() {

@@ -3,7 +3,8 @@
 //!
 //! A node with a disk alarm reports nothing: it no longer stores messages, and the others continue
 //! as long as they are a majority. Memory is reported only once backlogs can be blocked for it,
-//! because most of it is usually taken by the node's own clients.
+//! because most of it is usually taken by the node's own clients. The budget for waiting retries is reported
+//! earlier, because a follower holds those in memory too.
 
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -36,6 +37,9 @@ struct Report {
     /// The sender's `Alarms::own_charge_factor`.
     #[serde(default)]
     write_charge_factor: u64,
+    /// The sender's `Alarms::retry_budget`, if it has one.
+    #[serde(default)]
+    retry_budget: Option<u64>,
 }
 
 /// The form of a [`Stage`] between nodes.
@@ -175,7 +179,9 @@ pub(crate) async fn watch(node: Arc<Node>) {
         if !reports_memory {
             pressure.memory = Stage::Normal;
         }
-        if pressure.is_near_limit()
+        let budget = node.alarms.retry_budget.load(Ordering::Relaxed);
+        let retry_budget = (budget < u64::MAX).then_some(budget);
+        if (pressure.is_near_limit() || retry_budget.is_some())
             && !node.alarms.has_disk_alarm()
             && node.has_feature_level(feature_level::RELEASE_0_4)
         {
@@ -183,6 +189,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
                 disk: pressure.disk.into(),
                 memory: pressure.memory.into(),
                 write_charge_factor: node.alarms.own_charge_factor.load(Ordering::Relaxed),
+                retry_budget,
             };
             sending.spawn(send(Arc::clone(&node), report, waiters));
         }
@@ -211,6 +218,7 @@ fn record_report(node: &Node, from: NodeId, report: &Report) -> bool {
     let replica = ReplicaPressure {
         pressure,
         write_charge_factor: report.write_charge_factor,
+        retry_budget: report.retry_budget,
         received_at: Instant::now(),
     };
     let stages = |pressure: Pressure| [pressure.disk, pressure.memory].map(|it| discriminant(&it));

@@ -7,19 +7,16 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use menzil_base::log;
-use menzil_core::{Stage, UnackedUsage};
+use menzil_core::UnackedUsage;
 
 use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
 use crate::resources::alarms::ResourceUsage;
 
 /// The approximate memory of one unacknowledged delivery, without its message.
 const DELIVERY_BYTES: u64 = 170;
 /// The same for a message that waits for a delayed retry.
 const RETRY_BYTES: u64 = 250;
-/// The disk space of an irregular one in the checkpoints and their reserves.
-const RETRY_DISK_BYTES: u64 = 80;
-/// Fewer waiting retries are not limited for disk space, because their queues could free much more.
-const DISK_BUDGET_MIN: u64 = 4 * BUDGET_MIN;
 /// Unacknowledged deliveries may always use this fraction of the watermark.
 const WATERMARK_DIVISOR: u64 = 8;
 /// The lowest budget, which is the highest prefetch limit of AMQP 0-9-1.
@@ -35,6 +32,17 @@ pub(super) fn adjust_limits(node: &Node) {
     limit_retries(node, &usage);
 }
 
+/// Continues the limit on waiting retries in a shard that starts. Each start would otherwise let them grow
+/// until the next check.
+pub(super) fn limit_starting_shard(node: &Node, shard: &ShardDriver) {
+    let budget = update_retry_budget(node, &node.alarms.usage());
+    let counts: Vec<_> = shard.inspect(|shard| shard.count_waiting_retries().collect());
+    if counts.iter().sum::<u64>() > budget {
+        shard.limit_retries_at_start(node, fair_share(counts, budget));
+        node.alarms.limits_retries.store(true, Relaxed);
+    }
+}
+
 fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
     let percent = if was_short {
         END_PERCENT
@@ -45,26 +53,25 @@ fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
     usage.memory_limit > 0 && usage.memory_used > usage.memory_limit / 100 * percent
 }
 
-/// Returns how many retries may wait on the node, or `u64::MAX` if no space is short.
-fn retry_budget(node: &Node, usage: &ResourceUsage, was_limiting: bool) -> u64 {
-    let in_memory = if is_memory_short(usage, was_limiting) {
+/// Returns how many retries may wait in this node's shards, or `u64::MAX` if no member is short of memory.
+fn update_retry_budget(node: &Node, usage: &ResourceUsage) -> u64 {
+    let was_short = node.alarms.retry_budget.load(Relaxed) < u64::MAX;
+    let own = if is_memory_short(usage, was_short) {
         (usage.memory_limit / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN)
     } else {
         u64::MAX
     };
-    let disk = node.alarms.pressure.lock().disk;
-    let on_disk = match disk {
-        Stage::Blocking { headroom_bytes } => {
-            (headroom_bytes / RETRY_DISK_BYTES).max(DISK_BUDGET_MIN)
-        }
-        Stage::Throttling | Stage::Normal => u64::MAX,
-    };
-    in_memory.min(on_disk)
+    node.alarms.retry_budget.store(own, Relaxed);
+    let reports = node.alarms.replica_pressure.lock();
+    reports
+        .values()
+        .filter_map(|report| report.retry_budget)
+        .fold(own, u64::min)
 }
 
 fn limit_retries(node: &Node, usage: &ResourceUsage) {
     let was_limiting = node.alarms.limits_retries.load(Relaxed);
-    let budget = retry_budget(node, usage, was_limiting);
+    let budget = update_retry_budget(node, usage);
     if budget == u64::MAX && !was_limiting {
         return;
     }
@@ -90,7 +97,7 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
     node.alarms.limits_retries.store(is_limiting, Relaxed);
     if is_limiting && !was_limiting && node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
         log::warn(
-            "memory or disk space is short: queues with many waiting retries or dead letters \
+            "memory is short: queues with many waiting retries or dead letters \
              deliver only as those leave; `menzil doctor` names them",
             &[("waiting_retries", &total)],
         );

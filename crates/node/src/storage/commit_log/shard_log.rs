@@ -210,6 +210,10 @@ impl Log for ShardLog<'_> {
         }
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        self.journal.free_bytes()
+    }
+
     fn has_appended(&self) -> bool {
         self.appended_bytes() > 0
     }

@@ -19,7 +19,7 @@ use crate::shard::{Clients, Shard};
 /// The number of connections remembered for one queue. A further one replaces the earliest.
 const DECLARERS_MAX: usize = 8;
 /// The number of renewed queues in a client's record. If it has that many, it may have renewed any other.
-pub(crate) const RENEWED_QUEUES_MAX: usize = 64;
+const RENEWED_QUEUES_MAX: usize = 64;
 const DELAY_QUEUES_MAX: usize = 1000;
 /// The value of `Connection::waited_until` during a wait.
 const STILL_WAITING: u64 = u64::MAX;
@@ -28,12 +28,14 @@ const STILL_WAITING: u64 = u64::MAX;
 #[derive(Debug, Default)]
 pub(super) struct NeededQueues {
     declarers: BTreeMap<QueueId, Vec<Declarer>>,
+    /// In a cluster, the queues that each connection has renewed. Some may be deleted.
+    renewals: BTreeMap<ConnectionId, Vec<QueueId>>,
     /// The queues for which a publish has waited since their timer last ran.
     awaited: BTreeSet<QueueId>,
     /// The queues with a dead-letter exchange that do not expire while there are blocks.
     delay_queues: BTreeSet<QueueId>,
-    /// The connections that were carried over from the previous leader and may need queues that this one
-    /// does not know of, each with whether it may have renewed those.
+    /// The connections that were carried over from the previous leader, each with whether it may have renewed
+    /// queues that its record lacks.
     resumed: BTreeMap<ConnectionId, bool>,
     /// The number of the first queue that was declared after the last of those arrived.
     first_later_queue: u64,
@@ -92,10 +94,6 @@ impl NeededQueues {
             waits.waiting.insert(connection);
         } else if waits.waiting.remove(&connection) {
             waits.ended_at = now;
-            if !may_have_renewed {
-                // What it had sent to the previous leader is executed now.
-                self.resumed.remove(&connection);
-            }
         }
     }
 }
@@ -119,19 +117,52 @@ impl Shard {
         needed.resumed.insert(connection, false);
     }
 
+    pub(crate) fn forget_declarer(&mut self, connection: ConnectionId) {
+        let needed = &mut self.lockout.needed;
+        needed.renewals.remove(&connection);
+        needed.resumed.remove(&connection);
+    }
+
+    /// Returns the renewed queues for a client's record.
+    pub(crate) fn renewed_queues(&self, connection: ConnectionId) -> Vec<QueueId> {
+        match self.lockout.needed.renewals.get(&connection) {
+            Some(queues) if !self.is_below_feature_level_3() => queues.clone(),
+            Some(_) | None => Vec::new(),
+        }
+    }
+
+    /// Returns whether the queue was added, which requires that the connection has not too many.
+    fn add_renewal(&mut self, connection: ConnectionId, id: QueueId) -> bool {
+        let queues = self.lockout.needed.renewals.entry(connection).or_default();
+        if queues.contains(&id) {
+            return false;
+        }
+        queues.retain(|other| self.queues.by_id.contains_key(other));
+        let has_room = queues.len() < RENEWED_QUEUES_MAX;
+        if has_room {
+            queues.push(id);
+        }
+        has_room
+    }
+
     /// Takes over the queues that a resumed connection has renewed on earlier leaders.
     pub(crate) fn restore_renewals(&mut self, connection: ConnectionId, queues: &[QueueId]) {
-        if let Some(may_have_renewed) = self.lockout.needed.resumed.get_mut(&connection) {
-            *may_have_renewed = queues.len() >= RENEWED_QUEUES_MAX;
-        }
         let declarer = Declarer {
             connection,
             has_renewed: true,
         };
+        let mut existing_count = 0;
         for &id in queues {
             if self.queues.by_id.contains_key(&id) {
                 self.add_declarer(id, declarer);
+                self.add_renewal(connection, id);
+                existing_count += 1;
             }
+        }
+        // A further renewal would have replaced the deleted queues, unless they were deleted just now.
+        if let Some(may_have_renewed) = self.lockout.needed.resumed.get_mut(&connection) {
+            *may_have_renewed =
+                queues.len() >= RENEWED_QUEUES_MAX && existing_count > RENEWED_QUEUES_MAX / 2;
         }
     }
 
@@ -164,8 +195,8 @@ impl Shard {
             has_renewed,
         };
         self.add_declarer(id, declarer);
-        if has_renewed {
-            self.record_renewal(log, connection, id);
+        if has_renewed && self.queues.is_replicated && self.add_renewal(connection, id) {
+            self.record_renewed_queues(log, connection);
         }
     }
 

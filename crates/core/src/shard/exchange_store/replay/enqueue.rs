@@ -17,6 +17,8 @@ use crate::shard::{Queues, Shard};
 
 /// A replay that leaves its queue no larger than this passes a block, so that a subscriber can start.
 const UNBLOCKED_QUEUE_BYTES_MAX: u64 = 1 << 20;
+/// The space that a replayed entry can take in the journal, the checkpoints and their reserves.
+const ENTRY_BYTES: u64 = 16;
 
 impl Shard {
     /// Creates the binding of a completed replay, and enqueues the messages that it matched. The
@@ -53,10 +55,12 @@ impl Shard {
         let matches = std::mem::take(&mut replay.scanned_matches);
         let mut added_bytes = BTreeMap::new();
         let mut journal_bytes = 0;
+        let mut new_bytes = 0;
         let mut totals = ReplayedMessageTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, priority), matches) in matches.into_iter().rev() {
             totals = totals.reset_if_other_queue(queue);
+            new_bytes += matches.count() * ENTRY_BYTES + matches.memory_only_bytes();
             journal_bytes += self.queues.build_replay_facts(
                 cx.now,
                 &mut totals,
@@ -73,6 +77,9 @@ impl Shard {
         }
         if replay.requester.is_client() {
             self.check_replay_blocks(&added_bytes)?;
+            if let Some(reason) = self.find_shortage_for_replay(cx.log, new_bytes) {
+                return Err(Refusal::BlockedReplay(reason));
+            }
         }
 
         self.monitoring.count_additions(&self.queues, &added_bytes);

@@ -224,6 +224,7 @@ impl Shard {
         }
         record.progress = Progress { channels };
         record.exclusive_queues.clone_from(&open.exclusive_queues);
+        record.renewed_queues = self.renewed_queues(connection);
         record.session = open.session.map(|session| session.id);
         record.clean_session = record
             .session

@@ -11,7 +11,6 @@ use crate::api::{ChannelKey, Log};
 use crate::queue::PauseChange;
 use crate::routing::Route;
 use crate::shard::Shard;
-use crate::shard::clients::lockout::waiting::RENEWED_QUEUES_MAX;
 
 impl Shard {
     /// Records in the table those parts of a transient fact that change the topology or a clean
@@ -61,26 +60,12 @@ impl Shard {
         }
     }
 
-    /// Records that a client has renewed a queue, unless its record has too many such queues.
-    pub(crate) fn record_renewal(
-        &mut self,
-        log: &mut dyn Log,
-        connection: ConnectionId,
-        queue: QueueId,
-    ) {
-        let Some(client) = self.resumable_client_id(connection) else {
-            return;
-        };
-        let Some(record) = self.resumption.table.records.get(&client) else {
-            return;
-        };
-        if record.renewed_queues.contains(&queue) || self.is_below_feature_level_3() {
-            return;
-        }
-        let mut queues = record.renewed_queues.clone();
-        queues.retain(|id| self.queues.by_id.contains_key(id));
-        if queues.len() < RENEWED_QUEUES_MAX {
-            queues.push(queue);
+    /// Records the queues with `x-expires` that a client has renewed.
+    pub(crate) fn record_renewed_queues(&mut self, log: &mut dyn Log, connection: ConnectionId) {
+        let queues = self.renewed_queues(connection);
+        if let Some(client) = self.resumable_client_id(connection)
+            && !queues.is_empty()
+        {
             self.resumption
                 .record_change(log, ResumeChange::RenewedQueues(client, queues));
         }
