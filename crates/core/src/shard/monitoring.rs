@@ -265,6 +265,10 @@ impl Monitoring {
         self.update_flags();
     }
 
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.blocks.pressure.memory != Stage::Normal
+    }
+
     /// Applies a newer measurement of the disk, if that leaves less space.
     pub(crate) fn lower_disk_stage(&mut self, stage: Stage) {
         self.blocks.pressure.disk = self.blocks.pressure.disk.min(stage);

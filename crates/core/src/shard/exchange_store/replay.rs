@@ -18,7 +18,8 @@ use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 use crate::api::{Context, Object, Refusal};
 use crate::delivery::{BlockedRequests, ChannelBlockReason};
 use crate::queue::{Queue, ScannedEntry};
-use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
+use crate::retention::{BindingMatcher, Replay, ReplayMatches, ReplayRequester, ReplayStart};
+use crate::shard::monitoring::BlockReason;
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::Topology;
 
@@ -27,6 +28,9 @@ const ENTRIES_PER_READ: usize = 512;
 
 /// The maximum number of retained messages that a replay scans in one call into the shard.
 const ENTRIES_PER_CALL: usize = 2048;
+
+/// Near the memory watermark, a replay may hold transient messages of this size.
+const HELD_BYTES_MAX: u64 = 4 << 20;
 
 /// The replays of retained messages that are in progress.
 #[derive(Debug, Default)]
@@ -210,6 +214,10 @@ impl Shard {
                 return;
             }
 
+            if let Some(reason) = self.find_memory_shortage(&replay) {
+                self.end_replay(cx, &replay, Err(Refusal::BlockedReplay(reason)));
+                return;
+            }
             if budget == 0 {
                 break;
             }
@@ -285,6 +293,21 @@ impl Shard {
         }
 
         let result = self.enqueue_replayed_messages(cx, &mut replay);
+        self.end_replay(cx, &replay, result);
+    }
+
+    /// Returns why a replay must stop before its end. It holds each transient match in memory until then.
+    fn find_memory_shortage(&self, replay: &Replay) -> Option<BlockReason> {
+        if !self.monitoring.is_memory_short() || !replay.requester.is_client() {
+            return None;
+        }
+        let matches = replay.scanned_matches.values();
+        let held_bytes: u64 = matches.map(ReplayMatches::memory_only_bytes).sum();
+        (held_bytes > HELD_BYTES_MAX)
+            .then(|| "low on memory: the replay has too many transient messages".into())
+    }
+
+    fn end_replay(&mut self, cx: &mut Context<'_>, replay: &Replay, result: Result<(), Refusal>) {
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
             && let Some(store) = queue.role.retention_state_mut()
         {

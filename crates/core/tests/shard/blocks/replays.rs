@@ -40,6 +40,9 @@ fn only_a_small_replay_passes_the_quota() {
     assert_eq!(world.shard.summary().bindings, 1);
     assert!(try_replay(&mut world, "second", "a", 10));
     assert!(!try_replay(&mut world, "second", "b", 10));
+
+    world.declare_with("short", true, arguments(&[("x-max-length", Value::I32(3))]));
+    assert!(try_replay(&mut world, "short", "", 64));
 }
 
 #[test]

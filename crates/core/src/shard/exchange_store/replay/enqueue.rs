@@ -15,7 +15,7 @@ use crate::retention::{MatchedMessages, Replay, ReplayMatches};
 use crate::shard::publish::{combine_into_atomic_record, write_or_reuse_body_chunks};
 use crate::shard::{Queues, Shard};
 
-/// A replay that leaves its queue no larger than this passes a block, so that a subscriber can start.
+/// A replay passes a block if it and the queue are no larger than this together, so that a subscriber can start.
 const UNBLOCKED_QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The space that a replayed entry can take in the journal, the checkpoints and their reserves.
 const ENTRY_BYTES: u64 = 16;
@@ -69,17 +69,18 @@ impl Shard {
                 &mut durable_facts,
                 &mut transient_facts,
             );
-            added_bytes.insert(queue, totals.total_bytes);
-        }
-        let needs_journal = !durable_facts.is_empty() || journal_bytes > 0;
-        if !rules::fits_on_disk(cx.log, needs_journal, journal_bytes) {
-            return Err(Refusal::NoRoom);
+            added_bytes.insert(queue, self.queues.kept_bytes(totals));
         }
         if replay.requester.is_client() {
             self.check_replay_blocks(&added_bytes)?;
             if let Some(reason) = self.find_shortage_for_replay(cx.log, new_bytes) {
                 return Err(Refusal::BlockedReplay(reason));
             }
+        }
+        // This check comes last, because it allocates the space.
+        let needs_journal = !durable_facts.is_empty() || journal_bytes > 0;
+        if !rules::fits_on_disk(cx.log, needs_journal, journal_bytes) {
+            return Err(Refusal::NoRoom);
         }
 
         self.monitoring.count_additions(&self.queues, &added_bytes);
@@ -93,11 +94,12 @@ impl Shard {
     fn check_replay_blocks(&mut self, added_bytes: &BTreeMap<QueueId, u64>) -> Result<(), Refusal> {
         self.monitoring
             .measure_recipients(&self.queues, added_bytes.keys().copied());
+        let total_bytes: u64 = added_bytes.values().sum();
         for (&id, &bytes) in added_bytes {
             let queue = self.queues.by_id.get(&id);
             let ready_bytes = queue.map_or(0, |queue| queue.index.ready_total_bytes());
             if bytes > 0
-                && ready_bytes + bytes > UNBLOCKED_QUEUE_BYTES_MAX
+                && ready_bytes + total_bytes > UNBLOCKED_QUEUE_BYTES_MAX
                 && let Some(block) = self
                     .block_of_queue(id, bytes)
                     .or_else(|| self.block_of_quota())
@@ -161,6 +163,22 @@ impl Shard {
 }
 
 impl Queues {
+    /// Estimates how much of a replay stays in its queue, whose length limit may drop the rest.
+    fn kept_bytes(&self, totals: ReplayedMessageTotals) -> u64 {
+        let settings = match self.by_id.get(&totals.queue) {
+            Some(queue) if !queue.has_dead_letter_exchange() => &queue.settings,
+            Some(_) | None => return totals.total_bytes,
+        };
+        let average_bytes = totals.total_bytes.div_ceil(totals.count.max(1));
+        let by_length = settings
+            .length_max
+            .map(|count| count.saturating_mul(average_bytes));
+        by_length
+            .into_iter()
+            .chain(settings.bytes_max)
+            .fold(totals.total_bytes, u64::min)
+    }
+
     /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
     /// written.
     fn build_replay_facts(
