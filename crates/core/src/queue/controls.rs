@@ -74,9 +74,6 @@ impl Queue {
     pub(crate) fn set_retry_limit(&mut self, limit: Option<RetryLimit>) {
         self.controls.get_or_insert_default().retry_limit = limit;
         self.drop_unused_controls();
-        if let Some(dead_letters) = &mut self.pending_dead_letters {
-            dead_letters.set_count_max(limit.map(|limit| limit.count_max));
-        }
     }
 
     /// Whether a further waiting retry would exceed the node's limit.

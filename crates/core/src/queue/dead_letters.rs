@@ -41,6 +41,10 @@ pub(crate) struct PendingDeadLetters {
     added_range_count: u64,
     /// The generation of the topology at the last attempts.
     topology_generation: u64,
+    /// The same for the first attempt that found no route, among the entries that still wait for one.
+    unroutable_generation: u64,
+    /// The entries below this number have had all earlier ones tried again for them.
+    retried_below_number: u64,
 }
 
 /// The next entry to dead-letter.
@@ -72,8 +76,8 @@ impl PendingDeadLetters {
     }
 
     /// Lowers the number of refused dead letters at which no more ready entries are added.
-    pub(crate) fn set_count_max(&mut self, count_max: Option<u64>) {
-        self.wait_lists.lowered_count_max = count_max.and_then(|count| count.try_into().ok());
+    pub(crate) fn set_count_max(&mut self, count_max: u64) {
+        self.wait_lists.lowered_count_max = count_max.try_into().ok();
     }
 
     /// Whether no dead letter can be added until a target queue accepts one that it refused
@@ -241,6 +245,9 @@ impl PendingDeadLetters {
         targets: &[QueueId],
         retry_at: u64,
     ) -> Vec<Sequence> {
+        if targets.is_empty() && !self.has_unroutable() {
+            self.unroutable_generation = self.topology_generation;
+        }
         let targets = if targets.is_empty() {
             &[NO_QUEUE]
         } else {
@@ -310,6 +317,30 @@ impl PendingDeadLetters {
         {
             self.wait_lists.retry_target_queue_now(NO_QUEUE);
         }
+    }
+
+    /// Called when an entry has found a route. Earlier entries may have gained the same route, and be waiting
+    /// behind one that has not. If so, all become untried again, and the result is true.
+    pub(crate) fn retry_all_before(&mut self, attempt: DeadLetterAttempt) -> bool {
+        if self.unroutable_generation == self.topology_generation
+            || attempt.number.0 < self.retried_below_number
+            || attempt.retried_target.is_some()
+            || !self.has_unroutable()
+        {
+            return false;
+        }
+        self.retried_below_number = self.first_untried_number + self.untried.len() as u64;
+        self.wait_lists.clear();
+        for entry in std::mem::take(&mut self.refused).into_values().rev() {
+            self.untried.push_front(entry);
+            self.first_untried_number -= 1;
+        }
+        true
+    }
+
+    fn has_unroutable(&self) -> bool {
+        self.wait_lists
+            .has_earlier_waiting_message(NO_QUEUE, Sequence(u64::MAX))
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.

@@ -61,6 +61,15 @@ impl RefusedMessageLists {
             .saturating_sub(self.waiting_messages.len())
     }
 
+    /// Removes all messages, and keeps the limits.
+    pub(crate) fn clear(&mut self) {
+        *self = Self {
+            is_extended: self.is_extended,
+            lowered_count_max: self.lowered_count_max,
+            ..Self::default()
+        };
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.remaining_capacity() == 0
     }

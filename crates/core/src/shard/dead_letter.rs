@@ -60,6 +60,8 @@ enum DeadLetterResult {
     Refused(Vec<QueueId>),
     /// The entry waits for disk space, and later dead letters for these queues wait behind it.
     DiskFull(Vec<QueueId>),
+    /// Earlier entries must be tried again first.
+    Preceded,
 }
 
 /// The conditions under which a dead letter waits in its source queue instead of being dropped.
@@ -204,6 +206,7 @@ impl Shard {
                     .postpone_dead_letter(cx, id, slot, attempt, &full_targets);
                 self.wait_for_capacity_in_targets(id, &full_targets, message);
             }
+            DeadLetterResult::Preceded => {}
             DeadLetterResult::DiskFull(targets) => {
                 self.queues
                     .postpone_dead_letter(cx, id, slot, attempt, &targets);
@@ -266,6 +269,9 @@ impl Shard {
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
             && rules.keeps_order()
         {
+            if pending_letters.retry_all_before(attempt) {
+                return DeadLetterResult::Preceded;
+            }
             let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
             if !blocking.is_empty() {
                 return DeadLetterResult::Refused(blocking);

@@ -16,7 +16,7 @@ pub(crate) mod get;
 pub(crate) mod message_groups;
 pub(crate) mod pause;
 pub(crate) mod requeue;
-pub(crate) mod retry_memory;
+mod retry_memory;
 mod run;
 pub(crate) mod settle;
 mod target;

@@ -85,8 +85,10 @@ pub(crate) struct Queues {
     /// The next deadline of each queue that has one, in order of time.
     pub(crate) timers: BTreeSet<(u64, QueueId)>,
     pub(crate) over_limit: OverLimitQueues,
-    /// The queues that have had many waiting retries since they were last measured.
+    /// The queues that have had many waiting retries, or a refused dead letter, since they were last measured.
     pub(crate) retrying: BTreeSet<QueueId>,
+    /// How many expired messages may wait in a queue that has no limit of its own, or `u64::MAX`.
+    pub(crate) expired_count_max: u64,
     /// The unacknowledged deliveries at which a queue's consumers are suspended, or `u64::MAX`.
     pub(crate) suspension_count: u64,
     /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
@@ -128,6 +130,7 @@ impl Queues {
             newly_retained: Vec::new(),
             timers: BTreeSet::new(),
             retrying: BTreeSet::new(),
+            expired_count_max: u64::MAX,
             suspension_count: u64::MAX,
             over_limit: OverLimitQueues::default(),
             removed_deliveries: BTreeMap::new(),

@@ -170,7 +170,8 @@ impl Shard {
         }
 
         let entries_max = if queue.has_dead_letter_exchange() {
-            queue.remaining_dead_letter_slots()
+            let count_max = usize::try_from(self.queues.expired_count_max).unwrap_or(usize::MAX);
+            queue.remaining_dead_letter_slots().min(count_max)
         } else {
             EXPIRED_PER_CALL
         };

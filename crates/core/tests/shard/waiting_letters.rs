@@ -126,6 +126,13 @@ fn the_limit_on_waiting_dead_letters_also_delays_expiry() {
     crate::returns::limit_retries(&mut world);
     expire(&mut world);
     assert!(world.shard.count_waiting_retries().eq([1000]));
+
+    world.declare_dead_lettering("later", "dead", &[AT_LEAST_ONCE, ttl]);
+    world.publish_each("later", &["x"; 400]);
+    for _ in 0..10 {
+        world.tick(20);
+    }
+    assert!(world.shard.count_waiting_retries().eq([1000, 120]));
 }
 
 #[test]
@@ -147,6 +154,29 @@ fn recovered_dead_letters_keep_their_order_if_their_route_appears_while_they_are
         world.tick(1000);
     }
     assert!(world.drain("dead") == bodies);
+}
+
+#[test]
+fn a_dead_letter_does_not_overtake_earlier_ones_that_wait_behind_another_missing_route() {
+    let mut world = World::new();
+    let exchange = ("x-dead-letter-exchange", Value::LongString(b"amq.direct"));
+    world.declare_with("work", true, arguments(&[exchange, AT_LEAST_ONCE]));
+    for routing_key in ["a", "b"] {
+        world.bind("work", "amq.topic", routing_key);
+    }
+    let reject = |world: &mut World, routing_key, body| {
+        world.publish("amq.topic", routing_key, body);
+        world.reject_all("work");
+    };
+    for (routing_key, body) in [("a", "1"), ("b", "2"), ("a", "3"), ("b", "4")] {
+        reject(&mut world, routing_key, body);
+    }
+    for (queue, body, expected) in [("b", "5", ["2", "4", "5"]), ("a", "6", ["1", "3", "6"])] {
+        world.declare(queue);
+        world.bind(queue, "amq.direct", queue);
+        reject(&mut world, queue, body);
+        assert_eq!(world.drain(queue), expected);
+    }
 }
 
 #[test]

@@ -385,7 +385,9 @@ def test_the_next_leader_expires_only_the_large_queue_that_no_blocked_publisher_
     for queue in "renewed", "abandoned":
         api.put(f"queues/%2F/{queue}", expiring)
         until(lambda queue=queue: http_publish(api, queue, "x" * 2000).status == 200)
-        conn.call(1, "queue.declare", queue="renewed", passive=True)
+    others = [scene.amqp(scene.third) for _ in range(10)]
+    for one in [*others, conn]:
+        one.call(1, "queue.declare", queue="renewed", passive=True)
     block(api)
     conn.publish(1, "", "q", b"waits", PERSISTENT)
     wait_until_blocked(api, 1)

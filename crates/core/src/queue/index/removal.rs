@@ -260,7 +260,7 @@ impl QueueIndex {
         }
     }
 
-    /// Evicts the message of every ready entry that can be read again.
+    /// Evicts the message of every ready entry and pending dead letter that can be read again.
     pub(crate) fn evict_all_messages(&mut self) {
         if self.evictable_bytes == 0 {
             return;
@@ -288,6 +288,13 @@ impl QueueIndex {
             if let Some(rebuilt) = IndexPage::from_entries(entries, &self.page_budget) {
                 *page = rebuilt;
             }
+        }
+
+        for loaded in self.unacked.iter_newest_first() {
+            if self.evictable_bytes == 0 {
+                break;
+            }
+            self.evictable_bytes -= loaded.evict_message();
         }
     }
 }

@@ -15,7 +15,6 @@ use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
-use crate::shard::deliver::retry_memory::RETRY_COUNT_MIN;
 use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::QueueRef;
 use crate::shard::{DiscardReason, Queues};
@@ -44,9 +43,6 @@ impl Queues {
             .push(sequence, reason);
         // The entry no longer blocks the later messages of its message group.
         queue.settle_in_message_group(sequence);
-        if queue.pending_dead_letter_count() >= RETRY_COUNT_MIN {
-            self.retrying.insert(queue_ref.id);
-        }
         self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
     }
 
@@ -63,6 +59,9 @@ impl Queues {
         };
         sequences.sort_unstable();
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
+        if pending_letters.len() == 0 {
+            pending_letters.set_count_max(self.expired_count_max);
+        }
         for sequence in &sequences {
             pending_letters.push(*sequence, reason);
         }
@@ -71,9 +70,6 @@ impl Queues {
         queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(&ranges);
-        }
-        if queue.pending_dead_letter_count() > PendingDeadLetters::UNTRIED_MAX as u64 {
-            self.retrying.insert(id);
         }
     }
 
@@ -201,6 +197,7 @@ impl Queues {
         let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
             return;
         };
+        self.retrying.insert(id);
         if pending_letters.is_missing_from_journal(attempt)
             && queue.index.is_unacked_and_durable(attempt.sequence)
         {

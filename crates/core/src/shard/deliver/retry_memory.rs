@@ -15,8 +15,10 @@ use crate::queue::retry_limit::RetryLimit;
 use crate::shard::queues::length_limit::REQUEUES_PER_CALL;
 use crate::shard::{Queues, Shard};
 
-/// A queue with fewer waiting retries is neither measured nor limited.
-pub(crate) const RETRY_COUNT_MIN: u64 = 100;
+/// A queue with fewer waiting retries keeps delivering.
+pub(super) const RETRY_COUNT_MIN: u64 = 100;
+/// Messages can expire in thousands of queues at once, so a shortage leaves each room for only this many.
+const EXPIRED_COUNT_MIN: u64 = 16;
 
 impl Shard {
     /// Returns the number of waiting retries of each queue that has had many.
@@ -45,6 +47,7 @@ impl Shard {
     /// Limits the queues with more than `count_max` waiting retries, and removes the limits of all others.
     #[doc(hidden)]
     pub fn set_retry_limits(&mut self, now: u64, count_max: u64) {
+        let expired_max = count_max.max(EXPIRED_COUNT_MIN);
         for id in std::mem::take(&mut self.queues.retrying) {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 continue;
@@ -56,6 +59,9 @@ impl Shard {
                 None => RetryLimit::new(count, held_count(queue), now),
             });
             queue.set_retry_limit(limit);
+            if let Some(dead_letters) = &mut queue.pending_dead_letters {
+                dead_letters.set_count_max(limit.map_or(expired_max, |limit| limit.count_max));
+            }
             if limit.is_some() != previous.is_some() {
                 // A cached route records whether its queues allow the fast path.
                 self.topology.invalidate_routes();
@@ -64,17 +70,24 @@ impl Shard {
                 // There may be room again.
                 self.queues.schedule_queue(id);
             }
-            if count >= RETRY_COUNT_MIN {
-                self.queues.retrying.insert(id);
-            }
+            self.queues.watch_retries(id);
         }
+        // The node removes limits only from a shard that has such queues.
+        self.queues.expired_count_max = if self.queues.retrying.is_empty() {
+            u64::MAX
+        } else {
+            expired_max
+        };
     }
 }
 
 impl Queues {
-    /// Has a recovered queue measured, so that a restart does not let its waiting retries grow again.
+    /// Has a queue measured if it has many waiting retries or any dead letters.
     pub(crate) fn watch_retries(&mut self, id: QueueId) {
-        if self.by_id.get(&id).map_or(0, waiting_count) >= RETRY_COUNT_MIN {
+        let is_watched = |queue: &Queue| {
+            queue.pending_dead_letter_count() > 0 || waiting_count(queue) >= RETRY_COUNT_MIN
+        };
+        if self.by_id.get(&id).is_some_and(is_watched) {
             self.retrying.insert(id);
         }
     }

@@ -1,10 +1,10 @@
 //! Which queues with `x-expires` are kept for a blocked publisher.
 
-use menzil_core::Pressure;
+use menzil_core::{Pressure, QueueDeclare, Request};
 use menzil_model::Value;
 
 use super::{LOW_DISK, feed, feed_until_held, may_publish, world_with};
-use crate::support::{arguments, key};
+use crate::support::{arguments, key, name};
 
 #[test]
 fn a_queue_does_not_expire_while_a_publish_waits_for_it() {
@@ -33,6 +33,37 @@ fn during_a_block_an_abandoned_queue_expires_and_a_delay_queue_does_not() {
     world.tick(1000);
     assert!(world.shard.view_queue(b"abandoned").is_none());
     assert!(world.shard.view_queue(b"delay").is_some());
+}
+
+#[test]
+fn later_declarers_do_not_replace_one_that_waits() {
+    let mut world = world_with(&[], Pressure::default());
+    let expires = [("x-expires", Value::I32(5000))];
+    for _ in 0..2 {
+        world.declare_with("q", true, arguments(&expires));
+    }
+    world
+        .shard
+        .set_waiting(world.now, key(1, 1).connection, true);
+    for connection in 10..30 {
+        world.connect(connection);
+        world.open(key(connection, 1));
+        let declare = QueueDeclare {
+            queue: name("q"),
+            passive: true,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            nowait: false,
+            arguments: arguments(&[]),
+            entropy: 0,
+        };
+        world.request(key(connection, 1), Request::QueueDeclare(declare));
+    }
+    for _ in 0..20 {
+        world.tick(1000);
+    }
+    assert!(world.shard.view_queue(b"q").is_some());
 }
 
 #[test]

@@ -24,6 +24,10 @@ const BUDGET_MIN: u64 = 65_535;
 /// Suspension begins at this share of the watermark, before publishers are throttled.
 const START_PERCENT: u64 = 70;
 const END_PERCENT: u64 = 60;
+/// The budget for waiting retries is 0 at this share of the watermark.
+const NO_RETRIES_PERCENT: u64 = 85;
+/// The waiting retries of a node's shards are not limited up to this number.
+const UNLIMITED_RETRIES_MAX: u64 = 10_000;
 
 /// Sets or removes the limits according to the last memory reading. Blocks the thread.
 pub(super) fn adjust_limits(node: &Node) {
@@ -36,9 +40,10 @@ pub(super) fn adjust_limits(node: &Node) {
 /// until the next check.
 pub(super) fn limit_starting_shard(node: &Node, shard: &ShardDriver) {
     let budget = update_retry_budget(node, &node.alarms.usage());
-    let counts: Vec<_> = shard.inspect(|shard| shard.count_waiting_retries().collect());
-    if counts.iter().sum::<u64>() > budget {
-        shard.limit_retries_at_start(node, fair_share(counts, budget));
+    let counts = shard.inspect(|shard| shard.count_waiting_retries().collect());
+    let count_max = retry_count_max(counts, budget);
+    if count_max < u64::MAX {
+        shard.limit_retries_at_start(node, count_max);
         node.alarms.limits_retries.store(true, Relaxed);
     }
 }
@@ -57,7 +62,7 @@ fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
 fn update_retry_budget(node: &Node, usage: &ResourceUsage) -> u64 {
     let was_short = node.alarms.retry_budget.load(Relaxed) < u64::MAX;
     let own = if is_memory_short(usage, was_short) {
-        (usage.memory_limit / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN)
+        retry_budget(usage.memory_limit, usage.memory_used)
     } else {
         u64::MAX
     };
@@ -67,6 +72,25 @@ fn update_retry_budget(node: &Node, usage: &ResourceUsage) -> u64 {
         .values()
         .filter_map(|report| report.retry_budget)
         .fold(own, u64::min)
+}
+
+/// A limited queue keeps the retries that it has, so each further one adds its share. The budget therefore
+/// shrinks to nothing as memory fills.
+fn retry_budget(limit_bytes: u64, used_bytes: u64) -> u64 {
+    let percent_bytes = (limit_bytes / 100).max(1);
+    let span_percent = NO_RETRIES_PERCENT - START_PERCENT;
+    let left_percent = NO_RETRIES_PERCENT.saturating_sub(used_bytes / percent_bytes);
+    let whole = (limit_bytes / WATERMARK_DIVISOR / RETRY_BYTES).max(BUDGET_MIN);
+    whole * left_percent.min(span_percent) / span_percent
+}
+
+/// Returns the most retries that may wait in a queue. A few are never the cause of a shortage.
+fn retry_count_max(counts: Vec<u64>, budget: u64) -> u64 {
+    if counts.iter().sum::<u64>() > budget.max(UNLIMITED_RETRIES_MAX) {
+        fair_share(counts, budget)
+    } else {
+        u64::MAX
+    }
 }
 
 fn limit_retries(node: &Node, usage: &ResourceUsage) {
@@ -85,12 +109,8 @@ fn limit_retries(node: &Node, usage: &ResourceUsage) {
         }
     }
     let total: u64 = counts.iter().sum();
-    let is_limiting = total > budget;
-    let count_max = if is_limiting {
-        fair_share(counts, budget)
-    } else {
-        u64::MAX
-    };
+    let count_max = retry_count_max(counts, budget);
+    let is_limiting = count_max < u64::MAX;
     for shard in affected {
         shard.limit_retries(node, count_max);
     }
@@ -164,6 +184,19 @@ fn limit_consumers(node: &Node, usage: &ResourceUsage) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queues_that_fail_one_after_another_do_not_reach_the_watermark() {
+        let limit_bytes = 128 << 20;
+        let mut counts = vec![limit_bytes / 100 * START_PERCENT / RETRY_BYTES];
+        let used_bytes = |counts: &[u64]| counts.iter().sum::<u64>() * RETRY_BYTES;
+        for _ in 0..200 {
+            let budget = retry_budget(limit_bytes, used_bytes(&counts));
+            let with_new = counts.iter().copied().chain([u64::from(u32::MAX)]);
+            counts.push(retry_count_max(with_new.collect(), budget));
+        }
+        assert!(used_bytes(&counts) < limit_bytes / 10 * 9);
+    }
 
     #[test]
     fn only_the_largest_queues_exceed_their_share() {

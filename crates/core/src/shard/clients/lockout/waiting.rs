@@ -16,7 +16,8 @@ use crate::api::Log;
 use crate::queue::Queue;
 use crate::shard::{Clients, Shard};
 
-/// The number of connections remembered for one queue. A further one replaces the earliest.
+/// The number of connections remembered for one queue. A further one replaces the earliest that
+/// is not waiting.
 const DECLARERS_MAX: usize = 8;
 /// The number of renewed queues in a client's record. If it has that many, it may have renewed any other.
 const RENEWED_QUEUES_MAX: usize = 64;
@@ -154,7 +155,9 @@ impl Shard {
         let mut existing_count = 0;
         for &id in queues {
             if self.queues.by_id.contains_key(&id) {
-                self.add_declarer(id, declarer);
+                // The order of the renewals is unknown, so no connection replaces another.
+                let declarers = self.lockout.needed.declarers.entry(id).or_default();
+                declarers.push(declarer);
                 self.add_renewal(connection, id);
                 existing_count += 1;
             }
@@ -206,9 +209,15 @@ impl Shard {
         declarers.retain(|other| {
             other.connection != declarer.connection && connections.contains_key(&other.connection)
         });
-        if declarers.len() == DECLARERS_MAX {
-            declarers.remove(0);
-        }
+        let mut excess_count = (declarers.len() + 1).saturating_sub(DECLARERS_MAX);
+        declarers.retain(|other| {
+            let is_replaced = excess_count > 0
+                && connections
+                    .get(&other.connection)
+                    .is_some_and(|connection| connection.waited_until != STILL_WAITING);
+            excess_count -= usize::from(is_replaced);
+            !is_replaced
+        });
         declarers.push(declarer);
     }
 
