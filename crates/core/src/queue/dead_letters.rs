@@ -29,6 +29,8 @@ pub(crate) struct PendingDeadLetters {
     untried: VecDeque<(Sequence, DeadLetterReason)>,
     /// The number of entries at the end of `untried` that are not yet recorded in the journal.
     unjournaled_count: usize,
+    /// A limit below [`Self::UNTRIED_MAX`], because messages have expired in many queues at once.
+    pub(crate) lowered_untried_max: Option<usize>,
     /// The number of the first entry in `untried`. Entries are numbered in the order of insertion.
     first_untried_number: u64,
     /// Entries that a target queue refused, keyed by their insertion number.
@@ -71,7 +73,7 @@ impl PendingDeadLetters {
     pub(crate) fn remaining_capacity(&self) -> usize {
         self.wait_lists
             .remaining_capacity()
-            .min(Self::UNTRIED_MAX)
+            .min(self.lowered_untried_max.unwrap_or(Self::UNTRIED_MAX))
             .saturating_sub(self.untried.len())
     }
 

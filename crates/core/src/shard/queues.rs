@@ -18,6 +18,7 @@ use menzil_model::{Message, QueueId, Sequence};
 
 use self::length_limit::OverLimitQueues;
 use super::ShardSettings;
+use super::timers::ExpiryBatch;
 use crate::delivery::{Delivery, SettleBatch};
 use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex};
 use crate::queue::{JournalReferencesToRelease, MessageMemory, Queue, QueueItem, QueueTable};
@@ -89,6 +90,7 @@ pub(crate) struct Queues {
     pub(crate) retrying: BTreeSet<QueueId>,
     /// How many expired messages may wait in a queue that has no limit of its own, or `u64::MAX`.
     pub(crate) expired_count_max: u64,
+    pub(crate) expiry_batch: ExpiryBatch,
     /// The unacknowledged deliveries at which a queue's consumers are suspended, or `u64::MAX`.
     pub(crate) suspension_count: u64,
     /// The shared subscriptions with `max-unacked` that have removed an entry before its delivery was
@@ -131,6 +133,7 @@ impl Queues {
             timers: BTreeSet::new(),
             retrying: BTreeSet::new(),
             expired_count_max: u64::MAX,
+            expiry_batch: ExpiryBatch::new(),
             suspension_count: u64::MAX,
             over_limit: OverLimitQueues::default(),
             removed_deliveries: BTreeMap::new(),

@@ -10,10 +10,38 @@ use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
-use crate::queue::{Queue, QueueItem};
+use crate::queue::{PendingDeadLetters, Queue, QueueItem};
 
 /// The maximum number of entries or consumers that expire in one call into the shard.
 pub(crate) const EXPIRED_PER_CALL: usize = 1000;
+/// The number of entries that the queues of one such call may together hold for dead-lettering.
+const EXPIRED_TOGETHER_MAX: usize = 32 * EXPIRED_PER_CALL;
+/// How long the batches stay smaller after many timers were due together.
+const SMALL_BATCHES_MS: u64 = 30_000;
+
+/// How many messages of one queue may expire together into a dead-letter exchange.
+#[derive(Debug)]
+pub(crate) struct ExpiryBatch {
+    pub(crate) count_max: usize,
+    applies_until: u64,
+}
+
+impl ExpiryBatch {
+    pub(crate) fn new() -> Self {
+        Self {
+            count_max: PendingDeadLetters::UNTRIED_MAX,
+            applies_until: 0,
+        }
+    }
+
+    fn adjust(&mut self, now: u64, due_count: usize) {
+        let count_max = EXPIRED_TOGETHER_MAX / due_count.max(1);
+        if count_max <= self.count_max || now >= self.applies_until {
+            self.count_max = count_max.min(PendingDeadLetters::UNTRIED_MAX);
+            self.applies_until = now + SMALL_BATCHES_MS;
+        }
+    }
+}
 
 impl QueueItem {
     /// Whether the entry's TTL has passed. In the millisecond of expiry a first delivery is still
@@ -122,6 +150,7 @@ impl Shard {
             .take(EXPIRED_PER_CALL)
             .map(|(_, id)| *id)
             .collect();
+        self.queues.expiry_batch.adjust(now, due.len());
         for id in due {
             // A queue has one timer for all its deadlines, so each kind of deadline is checked.
             self.queues.end_delivery_rate_wait(now, id);
@@ -171,7 +200,10 @@ impl Shard {
 
         let entries_max = if queue.has_dead_letter_exchange() {
             let count_max = usize::try_from(self.queues.expired_count_max).unwrap_or(usize::MAX);
-            queue.remaining_dead_letter_slots().min(count_max)
+            queue
+                .remaining_dead_letter_slots()
+                .min(count_max)
+                .min(self.queues.expiry_batch.count_max)
         } else {
             EXPIRED_PER_CALL
         };

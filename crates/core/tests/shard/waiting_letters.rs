@@ -153,7 +153,7 @@ fn recovered_dead_letters_keep_their_order_if_their_route_appears_while_they_are
     for _ in 0..20 {
         world.tick(1000);
     }
-    assert!(world.drain("dead") == bodies);
+    assert_eq!(world.drain("dead"), bodies);
 }
 
 #[test]
@@ -177,6 +177,28 @@ fn a_dead_letter_does_not_overtake_earlier_ones_that_wait_behind_another_missing
         reject(&mut world, queue, body);
         assert_eq!(world.drain(queue), expected);
     }
+}
+
+#[test]
+fn messages_that_expire_in_many_queues_at_once_are_held_in_smaller_batches() {
+    let mut world = World::new();
+    world.checks_each = false;
+    world.declare("dead");
+    let ttl = ("x-message-ttl", Value::I32(10));
+    for number in 0..1000 {
+        let queue = number.to_string();
+        world.declare_dead_lettering(&queue, "dead", &[ttl]);
+        world.bind(&queue, "amq.fanout", "");
+    }
+    world.fill("amq.fanout", "", &vec![String::new(); 100]);
+    world.now += 20;
+    let mut effects = Vec::new();
+    world.shard.expire(world.now, &mut world.log, &mut effects);
+    let held_count: u64 = world.shard.queues().iter().map(|one| one.unsettled).sum();
+    assert!((1000..=32_000).contains(&held_count), "{held_count}");
+    world.answered(effects);
+    world.tick_until_still();
+    assert_eq!(world.shard.view_queue(b"dead").unwrap().ready, 100_000);
 }
 
 #[test]

@@ -12,6 +12,10 @@ use crate::queue::page::{IndexPage, IndexPageContent};
 
 /// A shorter list is not sampled.
 const SAMPLED_COUNT_MIN: u64 = 64;
+/// In such a list, this many entries count in full.
+const FULL_COUNT_MAX: u64 = 4;
+/// The size of each further entry, which is stored as its difference from the previous one.
+const FURTHER_BYTES: u64 = 8;
 /// A sample has this fraction of the entries, within the following bounds.
 const SAMPLE_DIVISOR: u64 = 32;
 const SAMPLE_COUNT_MIN: u64 = 16;
@@ -71,9 +75,11 @@ where
         return 0;
     }
     if count < SAMPLED_COUNT_MIN {
+        let full_count = count.min(FULL_COUNT_MAX);
+        let entry_bytes = full_count * ENTRY_PACKED_BYTES + (count - full_count) * FURTHER_BYTES;
         // A requeued entry counts twice, because the checkpoint also has its delivery counts.
-        let is_requeued = entries().next().is_some_and(|(item, _)| item.redelivered);
-        return count * ENTRY_PACKED_BYTES * (1 + u64::from(is_requeued));
+        let has_counts = entries().any(|(item, _)| item.acquired_count > 0);
+        return entry_bytes * (1 + u64::from(has_counts));
     }
     let sample_count = (count / SAMPLE_DIVISOR).clamp(SAMPLE_COUNT_MIN, SAMPLE_COUNT_MAX);
     let length = usize::try_from(sample_count).unwrap_or(usize::MAX);

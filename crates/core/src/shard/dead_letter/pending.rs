@@ -61,6 +61,7 @@ impl Queues {
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         if pending_letters.len() == 0 {
             pending_letters.set_count_max(self.expired_count_max);
+            pending_letters.lowered_untried_max = Some(self.expiry_batch.count_max);
         }
         for sequence in &sequences {
             pending_letters.push(*sequence, reason);

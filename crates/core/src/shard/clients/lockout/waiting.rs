@@ -19,8 +19,10 @@ use crate::shard::{Clients, Shard};
 /// The number of connections remembered for one queue. A further one replaces the earliest that
 /// is not waiting.
 const DECLARERS_MAX: usize = 8;
-/// The number of renewed queues in a client's record. If it has that many, it may have renewed any other.
-const RENEWED_QUEUES_MAX: usize = 64;
+/// The number of renewed queues in a client's record.
+const RENEWED_QUEUES_MAX: usize = 1000;
+/// Stands for the renewed queues that did not fit in the record. No queue has this ID.
+const OTHER_QUEUES: QueueId = QueueId(0);
 const DELAY_QUEUES_MAX: usize = 1000;
 /// The value of `Connection::waited_until` during a wait.
 const STILL_WAITING: u64 = u64::MAX;
@@ -132,40 +134,36 @@ impl Shard {
         }
     }
 
-    /// Returns whether the queue was added, which requires that the connection has not too many.
+    /// Returns whether the connection's list has changed.
     fn add_renewal(&mut self, connection: ConnectionId, id: QueueId) -> bool {
         let queues = self.lockout.needed.renewals.entry(connection).or_default();
-        if queues.contains(&id) {
+        if queues.contains(&id) || queues.last() == Some(&OTHER_QUEUES) {
             return false;
         }
         queues.retain(|other| self.queues.by_id.contains_key(other));
         let has_room = queues.len() < RENEWED_QUEUES_MAX;
-        if has_room {
-            queues.push(id);
-        }
-        has_room
+        queues.push(if has_room { id } else { OTHER_QUEUES });
+        true
     }
 
     /// Takes over the queues that a resumed connection has renewed on earlier leaders.
     pub(crate) fn restore_renewals(&mut self, connection: ConnectionId, queues: &[QueueId]) {
-        let declarer = Declarer {
-            connection,
-            has_renewed: true,
-        };
-        let mut existing_count = 0;
-        for &id in queues {
-            if self.queues.by_id.contains_key(&id) {
-                // The order of the renewals is unknown, so no connection replaces another.
-                let declarers = self.lockout.needed.declarers.entry(id).or_default();
-                declarers.push(declarer);
-                self.add_renewal(connection, id);
-                existing_count += 1;
-            }
+        if queues.is_empty() {
+            return;
         }
-        // A further renewal would have replaced the deleted queues, unless they were deleted just now.
-        if let Some(may_have_renewed) = self.lockout.needed.resumed.get_mut(&connection) {
-            *may_have_renewed =
-                queues.len() >= RENEWED_QUEUES_MAX && existing_count > RENEWED_QUEUES_MAX / 2;
+        let needed = &mut self.lockout.needed;
+        needed.renewals.insert(connection, queues.to_vec());
+        if let Some(may_have_renewed) = needed.resumed.get_mut(&connection) {
+            *may_have_renewed = queues.last() == Some(&OTHER_QUEUES);
+        }
+        for id in queues {
+            if self.queues.by_id.contains_key(id) {
+                // The order of the renewals is unknown, so no connection replaces another.
+                needed.declarers.entry(*id).or_default().push(Declarer {
+                    connection,
+                    has_renewed: true,
+                });
+            }
         }
     }
 

@@ -73,6 +73,10 @@ impl Shard {
         }
         if replay.requester.is_client() {
             self.check_replay_blocks(&added_bytes)?;
+            if self.has_blocks() {
+                // The queue keeps its messages on disk after the exchange has dropped them.
+                new_bytes = new_bytes.max(added_bytes.values().max().map_or(0, |bytes| bytes / 2));
+            }
             if let Some(reason) = self.find_shortage_for_replay(cx.log, new_bytes) {
                 return Err(Refusal::BlockedReplay(reason));
             }

@@ -24,6 +24,7 @@ const CHANNEL_BYTES: usize = 64;
 const OUTCOME_BYTES: usize = 24;
 const EXTRAS_BYTES: usize = 128;
 const QUEUE_BYTES: usize = 64;
+const QUEUE_ID_BYTES: usize = 10;
 const SESSION_BYTES: usize = 768;
 const SUBSCRIPTION_BYTES: usize = 160;
 
@@ -176,7 +177,8 @@ impl ClientRecord {
             + CHANNEL_BYTES * self.progress.channels.len()
             + OUTCOME_BYTES * self.outcome_count
             + EXTRAS_BYTES * self.extras.len()
-            + QUEUE_BYTES * (self.exclusive_queues.len() + self.renewed_queues.len());
+            + QUEUE_BYTES * (self.exclusive_queues.len() + self.renewed_queues.len().min(1))
+            + QUEUE_ID_BYTES * self.renewed_queues.len();
         let Some(session) = &self.clean_session else {
             return bytes as u64;
         };
