@@ -139,6 +139,8 @@ impl Shard {
 
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
+        let queue_count = self.topology.queue_count();
+        self.queues.expiry_batch.adjust(cx.now, queue_count);
         for id in ids {
             if let Some(session) = self.queues.by_id.dormant(id) {
                 // A session within its limits needs only its timer, which `recover_sessions` sets.

@@ -34,8 +34,9 @@ impl ExpiryBatch {
         }
     }
 
-    fn adjust(&mut self, now: u64, due_count: usize) {
-        let count_max = EXPIRED_TOGETHER_MAX / due_count.max(1);
+    /// Call it before messages may expire in `queue_count` queues.
+    pub(super) fn adjust(&mut self, now: u64, queue_count: usize) {
+        let count_max = EXPIRED_TOGETHER_MAX / queue_count.clamp(1, EXPIRED_PER_CALL);
         if count_max <= self.count_max || now >= self.applies_until {
             self.count_max = count_max.min(PendingDeadLetters::UNTRIED_MAX);
             self.applies_until = now + SMALL_BATCHES_MS;
