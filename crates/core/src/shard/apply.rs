@@ -318,7 +318,7 @@ impl Shard {
             self.queues.forget_removed_deliveries(id);
         }
         self.queues.over_limit.forget_queue(id);
-        self.queues.retrying.remove(&id);
+        self.queues.stop_watching_retries(id);
         self.monitoring.forget_queue(id);
         if let Some(deadline) = queue.timer {
             self.queues.timers.remove(&(deadline, id));

@@ -133,6 +133,20 @@ fn the_limit_on_waiting_dead_letters_also_delays_expiry() {
         world.tick(20);
     }
     assert!(world.shard.count_waiting_retries().eq([1000, 120]));
+
+    // Deleting the limited queues ends the limit.
+    for queue in ["work", "later"] {
+        let delete = Request::QueueDelete {
+            queue: crate::support::name(queue),
+            if_unused: false,
+            if_empty: false,
+            nowait: false,
+        };
+        world.request(key(1, 1), delete);
+    }
+    world.declare_dead_lettering("work", "dead", &[AT_LEAST_ONCE, ttl]);
+    expire(&mut world);
+    assert!(world.shard.count_waiting_retries().eq([1000]));
 }
 
 #[test]

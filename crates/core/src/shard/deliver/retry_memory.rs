@@ -91,6 +91,13 @@ impl Queues {
             self.retrying.insert(id);
         }
     }
+
+    /// Forgets a deleted queue. The node removes limits only from a shard that has watched queues.
+    pub(crate) fn stop_watching_retries(&mut self, id: QueueId) {
+        if self.retrying.remove(&id) && self.retrying.is_empty() {
+            self.expired_count_max = u64::MAX;
+        }
+    }
 }
 
 fn waiting_count(queue: &Queue) -> u64 {
