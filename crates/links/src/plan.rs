@@ -159,12 +159,9 @@ impl Planner<'_> {
     }
 
     fn parameters(&self, wanted: &'static str) -> impl Iterator<Item = (&Name, &Value)> {
-        let parameters = self
-            .catalog
+        self.catalog
             .parameters
-            .iter_prefix(self.shard.name.as_bytes());
-        parameters
-            .filter(move |([_, component, _], _)| component.as_bytes() == wanted.as_bytes())
+            .iter_pair(self.shard.name.as_bytes(), wanted.as_bytes())
             .map(|([.., name], value)| (name, value))
     }
 

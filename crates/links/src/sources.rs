@@ -18,7 +18,7 @@ use std::sync::Arc;
 use menzil_core::{Right, Subject};
 use menzil_model::{Name, text_of};
 use menzil_node::auth::access::Owner;
-use menzil_node::driver::{LinkSources, Node};
+use menzil_node::driver::{LinkSources, Node, SourceQueues};
 use menzil_node::feature_level;
 use menzil_node::metadata::catalog::Catalog;
 use menzil_node::metadata::catalog::link::{SHOVEL, STATIC_SHOVEL, UPSTREAM};
@@ -54,6 +54,22 @@ pub(crate) struct Sources {
     refused: BTreeSet<Claim>,
 }
 
+/// The sources of one virtual host. Building its maps at once is faster than inserting each queue.
+#[derive(Default)]
+struct AcceptedClaims {
+    names: Vec<Name>,
+    creators: Vec<(Name, Name)>,
+}
+
+impl AcceptedClaims {
+    fn into_source_queues(self) -> SourceQueues {
+        SourceQueues {
+            names: Arc::new(self.names.into_iter().collect()),
+            creators: Arc::new(self.creators.into_iter().collect()),
+        }
+    }
+}
+
 impl Sources {
     /// Derives the sources from a catalog. Only the dynamic shovels that have changed are parsed
     /// again.
@@ -77,28 +93,42 @@ impl Sources {
 
         // The cluster name is an input of parsing, so a new name invalidates all earlier results.
         let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
-        let mut previous_claims = std::mem::take(&mut self.shovels);
-        let mut shovels = Vec::new();
-        for (key @ [_, component, _], value) in catalog.parameters.iter() {
-            if component.as_bytes() != SHOVEL.as_bytes() {
-                continue;
+        let changed = match &old {
+            Some(old) => {
+                let mut keys = catalog.parameters.all_changed_since(&old.parameters);
+                keys.extend(catalog.links.all_changed_since(&old.links));
+                keys.sort_unstable();
+                keys.dedup();
+                keys
             }
-            let is_unchanged = old.as_ref().is_some_and(|old| {
-                old.parameters.get(key.each_ref()) == Some(value)
-                    && old.links.get(key.each_ref()) == catalog.links.get(key.each_ref())
-            });
-            let claims = match previous_claims.remove(key) {
-                Some(claims) if is_unchanged => claims,
-                _ => claims_of_shovel(catalog, key, value),
-            };
-            shovels.push((key.clone(), claims));
+            None => {
+                self.shovels.clear();
+                catalog.parameters.iter().map(|(key, _)| key).collect()
+            }
+        };
+        let mut have_upstreams_changed = old.is_none();
+        for key @ [_, component, _] in changed {
+            if component.as_bytes() == SHOVEL.as_bytes() {
+                self.update_shovel(catalog, key);
+            }
+            have_upstreams_changed |= component.as_bytes() == UPSTREAM.as_bytes();
         }
-        self.shovels = shovels.into_iter().collect();
 
-        self.upstreams = local_upstreams(catalog);
-        self.reports
-            .retain(|vhost, _| self.upstreams.contains_key(vhost));
+        if have_upstreams_changed {
+            self.upstreams = local_upstreams(catalog);
+            self.reports
+                .retain(|vhost, _| self.upstreams.contains_key(vhost));
+        }
         self.apply_to_shards(node);
+    }
+
+    fn update_shovel(&mut self, catalog: &Catalog, key: &[Name; 3]) {
+        if let Some(definition) = catalog.parameters.get(key.each_ref()) {
+            let claims = claims_of_shovel(catalog, key, definition);
+            self.shovels.insert(key.clone(), claims);
+        } else {
+            self.shovels.remove(key);
+        }
     }
 
     pub(crate) fn has_local_upstreams(&self, vhost: &Name) -> bool {
@@ -119,7 +149,7 @@ impl Sources {
     /// Gives each shard the names of its source queues. A queue counts as a source while the link's
     /// creator may read it.
     fn apply_to_shards(&mut self, node: &Node) {
-        let mut new_sources = LinkSources::default();
+        let mut accepted = BTreeMap::<&Name, AcceptedClaims>::new();
         let mut refused = BTreeSet::new();
         let mut owners = BTreeMap::new();
         let shovels = self.shovels.values().flatten().chain(&self.static_claims);
@@ -130,17 +160,21 @@ impl Sources {
             let read = Subject::Queue(queue.as_bytes(), Right::Read);
             let may_read = owner.check(vhost.as_bytes(), read).is_ok();
             if may_read || owner.is_administrator() {
-                let sources = new_sources.entry(vhost.clone()).or_default();
-                Arc::make_mut(&mut sources.names).insert(queue.clone());
+                let sources = accepted.entry(vhost).or_default();
+                sources.names.push(queue.clone());
                 if may_read && let Some(creator) = creator {
-                    Arc::make_mut(&mut sources.creators)
-                        .insert(queue.clone(), Name::truncated_from(creator.as_bytes()));
+                    let creator = Name::truncated_from(creator.as_bytes());
+                    sources.creators.push((queue.clone(), creator));
                 }
             } else {
                 refused.insert(claim.clone());
             }
         }
 
+        let mut new_sources: LinkSources = accepted
+            .into_iter()
+            .map(|(vhost, claims)| (vhost.clone(), claims.into_source_queues()))
+            .collect();
         self.hold_newly_refused(node, &refused, &new_sources);
         self.refused = refused;
         self.mark_unreported(node, &mut new_sources);

@@ -56,30 +56,18 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
 
     /// The keys that start with `first` and were set or removed since `earlier`.
     pub fn changed_since<'a>(&'a self, earlier: &'a Self, first: &'a [u8]) -> Vec<&'a [Name; N]> {
-        let mut keys = Vec::new();
         if self.is_same_version(earlier) {
-            return keys;
+            return Vec::new();
         }
+        changed_keys(self.iter_prefix(first), earlier.iter_prefix(first))
+    }
 
-        // Walk both maps in key order. Old keys that sort before the current key were removed.
-        let mut old = earlier.iter_prefix(first).peekable();
-        for (key, value) in self.iter_prefix(first) {
-            // The two maps share an unchanged entry, so its address is the same.
-            let is_unchanged = |old_value: &T| std::ptr::eq(old_value, value);
-            while let Some((removed, _)) =
-                old.next_if(|(old_key, old_value)| !is_unchanged(old_value) && *old_key < key)
-            {
-                keys.push(removed);
-            }
-            let unchanged = old.next_if(|(_, old_value)| is_unchanged(old_value));
-            if unchanged.is_none() {
-                // Skip the entry that this one has replaced, if there is one.
-                old.next_if(|(old_key, _)| *old_key == key);
-                keys.push(key);
-            }
+    /// All keys that were set or removed since `earlier`.
+    pub fn all_changed_since<'a>(&'a self, earlier: &'a Self) -> Vec<&'a [Name; N]> {
+        if self.is_same_version(earlier) {
+            return Vec::new();
         }
-        keys.extend(old.map(|(key, _)| key));
-        keys
+        changed_keys(self.iter(), earlier.iter())
     }
 
     /// Sets an entry. Returns true if the key is new.
@@ -145,6 +133,49 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
             .iter()
             .map(|key| (key, self.entries.get(key)))
     }
+}
+
+impl<T: PartialEq> Section<3, T> {
+    /// The entries whose keys start with these two names.
+    pub fn iter_pair<'a>(
+        &'a self,
+        first: &'a [u8],
+        second: &'a [u8],
+    ) -> impl Iterator<Item = (&'a [Name; 3], &'a T)> {
+        let start = [first, second, &[]].map(Name::truncated_from);
+        self.entries
+            .range(start..)
+            .take_while(move |([one, two, _], _)| {
+                one.as_bytes() == first && two.as_bytes() == second
+            })
+    }
+}
+
+/// Compares two versions of the same entries, which are both in key order.
+fn changed_keys<'a, K: Ord, T: 'a>(
+    new: impl Iterator<Item = (&'a K, &'a T)>,
+    old: impl Iterator<Item = (&'a K, &'a T)>,
+) -> Vec<&'a K> {
+    let mut keys = Vec::new();
+    let mut old = old.peekable();
+    for (key, value) in new {
+        // The two maps share an unchanged entry, so its address is the same.
+        let is_unchanged = |old_value: &T| std::ptr::eq(old_value, value);
+        // Old keys that sort before the current key were removed.
+        while let Some((removed, _)) =
+            old.next_if(|(old_key, old_value)| !is_unchanged(old_value) && *old_key < key)
+        {
+            keys.push(removed);
+        }
+        let unchanged = old.next_if(|(_, old_value)| is_unchanged(old_value));
+        if unchanged.is_none() {
+            // Skip the entry that this one has replaced, if there is one.
+            old.next_if(|(old_key, _)| *old_key == key);
+            keys.push(key);
+        }
+    }
+    keys.extend(old.map(|(key, _)| key));
+    keys
 }
 
 /// Converts names to a key. `None` if a name is too long, so that no entry can have it.
