@@ -25,6 +25,8 @@ use crate::stream::ReaderProtocol;
 
 /// The typical encoded size of an entry, a delivery or a deduplication key.
 const ENTRY_BYTES: u64 = 24;
+/// What a dead letter or a delayed retry adds to that, because the next leader builds its lists again.
+const WAITING_ENTRY_BYTES: u64 = 64;
 
 /// The estimated size of the arrival time of an entry in a dormant session.
 const ARRIVAL_TIME_BYTES: u64 = 3;
@@ -105,6 +107,8 @@ impl Shard {
                 bytes += windows.transient.len() * ENTRY_BYTES;
             }
             bytes += queue.arrivals.size_bytes();
+            bytes += (queue.pending_dead_letter_count() + queue.index.delayed_count())
+                * WAITING_ENTRY_BYTES;
             for (loaded, _) in queue.index.handoff_entries() {
                 bytes += ENTRY_BYTES;
                 if loaded.item.is_paged_out() {
