@@ -133,7 +133,9 @@ pub use self::{
         shared_queue_hint,
     },
     policy::{Inclusion, check_policy_level, is_policy_key},
-    queue::{AlertThresholds, Arrival, DeliveryControl, DeliveryRate, OldestArrivals},
+    queue::{
+        AlertThresholds, Arrival, DeadLetterWait, DeliveryControl, DeliveryRate, OldestArrivals,
+    },
     shard::{
         ActionStep, DepartureReason, DryRunTotals, EventSubscriber, FullTargets, Handoff,
         HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, ImportTarget, ImportedLine,

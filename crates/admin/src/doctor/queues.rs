@@ -54,8 +54,8 @@ pub(super) struct QueueCheck {
     paused: Vec<QueueView>,
     /// The queues that are limited because of their waiting retries.
     retrying: Vec<QueueView>,
-    /// The queues whose waiting dead letters have lost their exchange.
-    without_exchange: Vec<QueueView>,
+    /// See [`dead_letters::are_on_hold`].
+    holding_dead_letters: Vec<QueueView>,
     old_messages: old_messages::OldMessageCheck,
     thresholds: thresholds::ThresholdCheck,
 }
@@ -113,7 +113,7 @@ impl QueueCheck {
         self.suspects = Vec::new();
         self.paused = Vec::new();
         self.retrying = Vec::new();
-        self.without_exchange = Vec::new();
+        self.holding_dead_letters = Vec::new();
         self.dead_letter_sources = Vec::new();
     }
 
@@ -171,8 +171,8 @@ impl QueueCheck {
         if queue.is_paused {
             self.paused.push(queue.clone());
         }
-        if queue.waiting_dead_letters > 0 && queue.dead_letter_route().is_none() {
-            self.without_exchange.push(queue.clone());
+        if dead_letters::are_on_hold(queue) {
+            self.holding_dead_letters.push(queue.clone());
         }
         let length = queue.ready + queue.unsettled;
         let counters = &queue.counters;
@@ -239,12 +239,12 @@ impl QueueCheck {
                 || controls::retry_finding(host, &queue),
             );
         }
-        for queue in std::mem::take(&mut self.without_exchange) {
+        for queue in std::mem::take(&mut self.holding_dead_letters) {
             report.add_lazily(
                 Kind::OnHold,
                 host.audience(),
                 queue.definition.name.as_bytes(),
-                || Some(dead_letters::missing_exchange_finding(host, &queue)),
+                || Some(dead_letters::hold_finding(host, &queue)),
             );
         }
         let mut suspects = std::mem::take(&mut self.suspects);

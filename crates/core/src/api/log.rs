@@ -58,6 +58,12 @@ pub trait Log {
         None
     }
 
+    /// Whether so much waits to be written that work which no client waits for should slow down.
+    #[doc(hidden)]
+    fn is_behind(&self) -> bool {
+        false
+    }
+
     /// Whether the current batch of commands may have appended a fact.
     #[doc(hidden)]
     fn has_appended(&self) -> bool {

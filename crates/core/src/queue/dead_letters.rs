@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 use menzil_model::{QueueId, Sequence};
 
 use super::RefusedMessageLists;
+use super::loop_limit::LoopLimit;
 use crate::headers::DeadLetterReason;
 
 /// The pending dead letters of one queue.
@@ -41,12 +42,22 @@ pub(crate) struct PendingDeadLetters {
     next_in_range: u64,
     /// The number of ranges that have been added.
     added_range_count: u64,
-    /// The generation of the topology at the last attempts.
-    topology_generation: u64,
-    /// The same for the first attempt that found no route, among the entries that still wait for one.
+    /// The generation of the topology when the first of the entries that wait for a route found none.
     unroutable_generation: u64,
-    /// The entries below this number have had all earlier ones tried again for them.
-    retried_below_number: u64,
+    /// The earliest time for the next [`Self::retry_all_if_due`], and the pause before it.
+    retry_all_at: u64,
+    retry_all_pause_ms: u64,
+    /// The limit for a retry loop whose messages would outgrow the disk.
+    pub(crate) loop_limit: LoopLimit,
+}
+
+/// Why dead letters wait, if their target queue does not show it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterWait {
+    /// The dead-letter exchange routes them to no queue.
+    Route,
+    /// Their retry loop would outgrow the disk.
+    LoopLimit,
 }
 
 /// The next entry to dead-letter.
@@ -63,6 +74,9 @@ pub(crate) struct DeadLetterAttempt {
 /// A placeholder target for dead letters that wait for a route or for disk space instead of a
 /// queue. No queue has this ID.
 const NO_QUEUE: QueueId = QueueId(0);
+/// Trying all entries again reads their messages, so the pause doubles while the topology keeps changing.
+const RETRY_ALL_PAUSE_MIN_MS: u64 = 1000;
+const RETRY_ALL_PAUSE_MAX_MS: u64 = 180_000;
 
 impl PendingDeadLetters {
     /// The maximum number of messages that wait for their first dead-lettering attempt. Messages
@@ -247,9 +261,6 @@ impl PendingDeadLetters {
         targets: &[QueueId],
         retry_at: u64,
     ) -> Vec<Sequence> {
-        if targets.is_empty() && !self.has_unroutable() {
-            self.unroutable_generation = self.topology_generation;
-        }
         let targets = if targets.is_empty() {
             &[NO_QUEUE]
         } else {
@@ -311,38 +322,54 @@ impl PendingDeadLetters {
         attempt.retried_target.is_some()
     }
 
-    /// Retries the entries that wait for a route if the topology has changed, so that untried ones do not
-    /// overtake them.
-    pub(crate) fn retry_unroutable_first(&mut self, topology_generation: u64) {
-        if std::mem::replace(&mut self.topology_generation, topology_generation)
-            != topology_generation
-        {
-            self.wait_lists.retry_target_queue_now(NO_QUEUE);
+    /// Call it before entries are tried with this generation of the topology.
+    pub(crate) fn begin_attempts(&mut self, generation: u64) {
+        if !self.has_unroutable_before(Sequence(u64::MAX)) {
+            self.unroutable_generation = generation;
         }
     }
 
-    /// Called when an entry has found a route. Earlier entries may have gained the same route, and be waiting
-    /// behind one that has not. If so, all become untried again, and the result is true.
-    pub(crate) fn retry_all_before(&mut self, attempt: DeadLetterAttempt) -> bool {
-        if self.unroutable_generation == self.topology_generation
-            || attempt.number.0 < self.retried_below_number
-            || attempt.retried_target.is_some()
-            || !self.has_unroutable()
-        {
-            return false;
+    /// Tries all entries again if the topology has changed since one found no route. Only the first of those
+    /// is retried otherwise, although later ones can have other routes.
+    pub(crate) fn retry_all_if_due(&mut self, generation: u64, now: u64) {
+        if generation > self.unroutable_generation && now >= self.retry_all_at {
+            self.retry_all_pause_ms =
+                (2 * self.retry_all_pause_ms).clamp(RETRY_ALL_PAUSE_MIN_MS, RETRY_ALL_PAUSE_MAX_MS);
+            self.retry_all_at = now + self.retry_all_pause_ms;
+            self.retry_all(generation);
         }
-        self.retried_below_number = self.first_untried_number + self.untried.len() as u64;
+    }
+
+    /// Whether an earlier entry that found no route may by now have one to the targets of this attempt.
+    /// `routes_generation` is that of the last change to the routes to those targets.
+    pub(crate) fn may_overtake(&self, attempt: DeadLetterAttempt, routes_generation: u64) -> bool {
+        routes_generation > self.unroutable_generation && self.has_unroutable_before(attempt.number)
+    }
+
+    /// Makes all entries untried again, in their order.
+    pub(crate) fn retry_all(&mut self, generation: u64) {
+        self.unroutable_generation = generation;
         self.wait_lists.clear();
         for entry in std::mem::take(&mut self.refused).into_values().rev() {
             self.untried.push_front(entry);
             self.first_untried_number -= 1;
         }
-        true
     }
 
-    fn has_unroutable(&self) -> bool {
+    /// `waits_for_route` says whether the queue keeps the dead letters that have no route.
+    pub(crate) fn wait_reason(&self, waits_for_route: bool) -> Option<DeadLetterWait> {
+        if waits_for_route && self.has_unroutable_before(Sequence(u64::MAX)) {
+            Some(DeadLetterWait::Route)
+        } else {
+            self.loop_limit
+                .has_applied()
+                .then_some(DeadLetterWait::LoopLimit)
+        }
+    }
+
+    fn has_unroutable_before(&self, number: Sequence) -> bool {
         self.wait_lists
-            .has_earlier_waiting_message(NO_QUEUE, Sequence(u64::MAX))
+            .has_earlier_waiting_message(NO_QUEUE, number)
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.

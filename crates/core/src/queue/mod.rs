@@ -26,6 +26,7 @@ mod index;
 mod item;
 mod lag;
 mod limits;
+mod loop_limit;
 mod order;
 mod packed_page;
 mod page;
@@ -72,6 +73,7 @@ pub(crate) use content_memory::MessageMemory;
 pub use controls::DeliveryControl;
 pub(crate) use controls::PauseChange;
 pub use counters::QueueCounters;
+pub use dead_letters::DeadLetterWait;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
 pub(crate) use deduplication_key::deduplication_key_of;
 pub(crate) use deduplication_window::{
@@ -479,6 +481,12 @@ impl Queue {
         self.pending_dead_letters
             .as_deref()
             .map_or(0, |pending| pending.len() as u64)
+    }
+
+    pub(crate) fn dead_letter_wait(&self) -> Option<DeadLetterWait> {
+        let pending = self.pending_dead_letters.as_deref()?;
+        let settings = self.settings.dead_letters.as_deref()?;
+        pending.wait_reason(settings.at_least_once)
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.

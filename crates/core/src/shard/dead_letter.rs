@@ -144,10 +144,8 @@ impl Shard {
         slot: SlotIndex,
     ) -> bool {
         let mut has_progressed = self.queues.dead_letter_excess_entries(id, slot);
-        if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot) {
-            pending_letters.record_disk_read_completed();
-            pending_letters.retry_unroutable_first(self.topology.generation());
-        }
+        self.queues
+            .begin_dead_letter_attempts(cx.now, id, slot, self.topology.generation());
         loop {
             let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
                 return false;
@@ -163,7 +161,9 @@ impl Shard {
                 return has_progressed;
             };
 
-            if !self.dead_letter_state.has_work_budget() {
+            if !self.dead_letter_state.has_work_budget()
+                || self.dead_letter_state.must_wait_for_journal(cx)
+            {
                 self.dead_letter_state.defer_queue_work(id);
                 return false;
             }
@@ -181,6 +181,9 @@ impl Shard {
                     }
                 }
                 DeadLetterLoadState::InMemory(message) => {
+                    if cx.log.is_behind() {
+                        self.dead_letter_state.charge_slowed_rate(cx.now, &message);
+                    }
                     self.dead_letter_state.charge_work_budget(&message);
                     self.move_or_postpone_dead_letter(cx, id, slot, attempt, &message);
                     has_progressed = true;
@@ -269,7 +272,10 @@ impl Shard {
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
             && rules.keeps_order()
         {
-            if pending_letters.retry_all_before(attempt) {
+            let routes_to = |target: &QueueId| self.topology.generation_of_routes_to(*target);
+            let routes_generation = publish.targets.iter().map(routes_to).max();
+            if pending_letters.may_overtake(attempt, routes_generation.unwrap_or_default()) {
+                pending_letters.retry_all(self.topology.generation());
                 return DeadLetterResult::Preceded;
             }
             let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
@@ -278,22 +284,22 @@ impl Shard {
             }
         }
         if rules.waits_for_block && self.monitoring.has_blocks() {
-            let mut blocked = publish.targets.clone();
-            let is_copied = blocked.len() > 1;
-            let holds_back = |target| match reason {
-                DeadLetterReason::MaxLength => self.holds_back_overflow(id, target),
-                DeadLetterReason::Expired
-                | DeadLetterReason::Rejected
-                | DeadLetterReason::DeliveryLimit => self.holds_back_forwarded(target),
-            };
-            blocked.retain(|target| {
-                *target != id
-                    && (holds_back(*target) || (is_copied && self.quota_holds_back_copies(*target)))
-            });
+            let blocked = self.blocked_targets(id, reason, &publish.targets);
             if let Some(&target) = blocked.first() {
                 self.record_waiting_dead_letter(id, target);
                 return DeadLetterResult::Refused(blocked);
             }
+        }
+        // Every retry loop includes a rejection, because other cycles are dropped.
+        let begins_round = reason == DeadLetterReason::Rejected
+            && publish.message.total_bytes() > message.total_bytes();
+        if rules.waits_for_block
+            && begins_round
+            && let Some(loop_bytes) = self.measure_outgrowing_loop(id, &publish.targets)
+            && let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
+            && !pending_letters.loop_limit.try_pass(loop_bytes, cx.now)
+        {
+            return DeadLetterResult::DiskFull(publish.targets.to_vec());
         }
 
         let mut pending = PendingEntries::default();
@@ -309,6 +315,28 @@ impl Shard {
         };
         self.enqueue_dead_letter(cx, id, publish.message, admission, &pending, removal);
         DeadLetterResult::Done
+    }
+
+    /// Returns the targets for which a dead letter of `source` must wait because of a block.
+    fn blocked_targets(
+        &self,
+        source: QueueId,
+        reason: DeadLetterReason,
+        targets: &[QueueId],
+    ) -> Vec<QueueId> {
+        let is_copied = targets.len() > 1;
+        let holds_back = |target| match reason {
+            DeadLetterReason::MaxLength => self.holds_back_overflow(source, target),
+            DeadLetterReason::Expired
+            | DeadLetterReason::Rejected
+            | DeadLetterReason::DeliveryLimit => self.holds_back_forwarded(target),
+        };
+        let mut blocked = targets.to_vec();
+        blocked.retain(|target| {
+            *target != source
+                && (holds_back(*target) || (is_copied && self.quota_holds_back_copies(*target)))
+        });
+        blocked
     }
 
     /// Returns the journal's chunks of a large body. The dead letter refers to them, so that the

@@ -79,7 +79,7 @@ impl Topology {
             }
         }
         self.nodes.get_mut(slot)?.exchange_mut()?.index = index;
-        self.invalidate_routes();
+        self.reroute_all();
         Some(())
     }
 

@@ -83,6 +83,8 @@ pub struct Topology {
     keys_bytes: u64,
     /// Incremented by every change that may affect a route.
     generation: u64,
+    /// The generation of the last change that may have given any queue a new route.
+    rerouted_generation: u64,
     /// The number of bindings ever created.
     bindings_created: u64,
     removal: PendingCleanup,
@@ -156,6 +158,31 @@ impl Topology {
     pub(crate) fn invalidate_routes(&mut self) {
         self.generation += 1;
     }
+
+    /// Like [`Self::invalidate_routes`], for a change that may give any queue a new route.
+    pub(crate) fn reroute_all(&mut self) {
+        self.generation += 1;
+        self.rerouted_generation = self.generation;
+    }
+
+    /// Returns the generation of the last change that may have added a route to this queue. Changes to
+    /// other queues and their bindings do not count.
+    pub(crate) fn generation_of_routes_to(&self, id: QueueId) -> u64 {
+        self.find_node(Destination::Queue(id))
+            .map_or(self.generation, |node| node.changed_generation)
+            .max(self.rerouted_generation)
+    }
+
+    /// Records a change to a queue or exchange, or to the bindings that lead to it.
+    fn record_change(&mut self, slot: usize) {
+        match self.nodes.get_mut(slot) {
+            Some(node) if matches!(node.destination, Destination::Queue(_)) => {
+                self.generation += 1;
+                node.changed_generation = self.generation;
+            }
+            _ => self.reroute_all(),
+        }
+    }
 }
 
 /// Declaration, deletion and lookup of exchanges.
@@ -184,7 +211,7 @@ impl Topology {
         if let Some(exchange) = self.find_exchange_mut(id)
             && exchange.set_alternate_exchange(alternate)
         {
-            self.invalidate_routes();
+            self.reroute_all();
         }
     }
 
@@ -290,12 +317,12 @@ impl Topology {
             Some(_) => return false,
             None => self.free_dead_binding(),
         }
-        self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
         self.keys_bytes += binding.key.as_bytes().len() as u64;
 
         let source = self.node_slot_or_insert(Destination::Exchange(binding.source));
         let target = self.node_slot_or_insert(binding.destination);
+        self.record_change(target);
         let lookup_key = binding.clone();
         let slot = self.bindings.insert(BindingRecord {
             binding,
@@ -488,7 +515,7 @@ impl Topology {
             return false;
         }
         node.role = role;
-        self.generation += 1;
+        self.record_change(slot);
         for binding in self.binding_slots_of_node(slot) {
             self.index_binding_if_declared(binding);
         }

@@ -28,6 +28,8 @@ pub(crate) struct TopologyNode {
     pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
     pub(crate) dead_outgoing: usize,
+    /// For a queue, the topology's generation when it or a binding to it last changed.
+    pub(crate) changed_generation: u64,
 }
 
 /// What a node is declared as.
@@ -76,6 +78,7 @@ impl TopologyNode {
             source_counts: None,
             is_deleted: false,
             dead_outgoing: 0,
+            changed_generation: 0,
         }
     }
 

@@ -187,10 +187,10 @@ impl Topology {
         let Some(slot) = self.node_slots.remove(&destination) else {
             return;
         };
+        self.record_change(slot);
         let Some(node) = self.nodes.get_mut(slot) else {
             return;
         };
-        self.generation += 1;
         node.is_deleted = true;
         self.removal.dead_bindings += node.outgoing_binding_count();
 
@@ -248,7 +248,7 @@ impl Topology {
         if is_dead {
             self.removal.dead_bindings -= 1;
         } else {
-            self.generation += 1;
+            self.record_change(record.target);
         }
 
         self.detach_from_source(&record, slot);

@@ -23,6 +23,7 @@ pub(crate) struct Records {
     /// The reference count of each record, as the shard reports it.
     pub(crate) references: Vec<u32>,
     pub(crate) full: bool,
+    pub(crate) is_behind: bool,
     /// If set, the disk has room only for messages of up to this size.
     pub(crate) room_bytes: Option<u64>,
     /// If set, checkpoints must not grow, and this collects the refused sizes.
@@ -102,6 +103,10 @@ impl Log for Records {
             refused.borrow_mut().push(bytes);
         }
         !self.full && self.refused_growth.is_none()
+    }
+
+    fn is_behind(&self) -> bool {
+        self.is_behind
     }
 
     fn has_appended(&self) -> bool {

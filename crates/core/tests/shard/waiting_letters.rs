@@ -1,7 +1,7 @@
 //! Dead letters that wait for their target queue survive restarts and are never redelivered from
 //! their source queue.
 
-use menzil_core::{Rejection, Request, ShardSettings};
+use menzil_core::{DeadLetterWait, Rejection, Request, ShardSettings};
 use menzil_model::fact::Content;
 use menzil_model::{DeliveryTag, Fact, Value};
 
@@ -193,6 +193,60 @@ fn a_dead_letter_does_not_overtake_earlier_ones_that_wait_behind_another_missing
     }
 }
 
+/// Rejects the numbers below `count`, whose routing keys are a, b and c in turn and have no route.
+fn world_with_three_missing_routes(count: usize) -> World {
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    world.checks_each = false;
+    let exchange = ("x-dead-letter-exchange", Value::LongString(b"amq.direct"));
+    world.declare_with("work", true, arguments(&[exchange, AT_LEAST_ONCE]));
+    world.bind("work", "amq.topic", "*");
+    for (number, routing_key) in (0..count).zip(["a", "b", "c"].iter().cycle()) {
+        world.publish("amq.topic", routing_key, &number.to_string());
+    }
+    world.reject_all("work");
+    world.tick_until_still();
+    world
+}
+
+#[test]
+fn dead_letters_take_a_new_route_in_order_while_other_routes_appear_or_stay_missing() {
+    let mut world = world_with_three_missing_routes(3000);
+    for queue in ["b", "c"] {
+        world.declare(queue);
+    }
+    world.now += 1000;
+    world.bind("b", "amq.direct", "b");
+    world.tick(1);
+    let moved_count = world.ready("b");
+    assert!((1..1000).contains(&moved_count), "{moved_count}");
+    world.bind("c", "amq.direct", "c");
+    world.tick_until_still();
+    for (queue, first) in [("b", 1), ("c", 2)] {
+        let numbers = (first..3000).step_by(3).map(|number| number.to_string());
+        assert_eq!(world.drain(queue), numbers.collect::<Vec<_>>());
+    }
+    assert_eq!(world.dying("work"), 1000);
+    let view = world.shard.view_queue(b"work").unwrap();
+    assert_eq!(view.dead_letter_wait, Some(DeadLetterWait::Route));
+}
+
+#[test]
+fn changes_to_other_queues_do_not_delay_a_dead_letter_that_has_a_route() {
+    let mut world = world_with_three_missing_routes(3000);
+    world.declare("d");
+    world.bind("d", "amq.direct", "d");
+    world.tick(1000);
+    world.tick_until_still();
+    world.declare("other");
+    world.bind("other", "amq.fanout", "");
+    world.publish("amq.topic", "d", "routed");
+    world.reject_all("work");
+    assert_eq!(world.ready("d"), 1);
+}
+
 #[test]
 fn messages_that_expire_in_many_queues_at_once_are_held_in_smaller_batches() {
     let mut world = World::new();
@@ -213,6 +267,50 @@ fn messages_that_expire_in_many_queues_at_once_are_held_in_smaller_batches() {
     world.answered(effects);
     world.tick_until_still();
     assert_eq!(world.shard.view_queue(b"dead").unwrap().ready, 100_000);
+}
+
+#[test]
+fn recovered_dead_letters_do_not_raise_the_size_of_expiry_batches() {
+    let mut world = World::new();
+    world.checks_each = false;
+    for number in 0..1000 {
+        let queue = number.to_string();
+        let ttl = ("x-message-ttl", Value::I32(10));
+        world.declare_dead_lettering(&queue, "dead", &[ttl, AT_LEAST_ONCE]);
+        world.bind(&queue, "amq.fanout", "");
+    }
+    world.publish("amq.fanout", "", "");
+    world.tick(20);
+    world.fill("amq.fanout", "", &vec![String::new(); 100]);
+    world.restart();
+    world.now += 20;
+    // No read is answered, so no dead letter is tried.
+    for _ in 0..5 {
+        world
+            .shard
+            .expire(world.now, &mut world.log, &mut Vec::new());
+    }
+    let held_count: u64 = world.shard.queues().iter().map(|one| one.unsettled).sum();
+    assert!((2000..=33_000).contains(&held_count), "{held_count}");
+}
+
+#[test]
+fn dead_letters_slow_down_while_the_journal_is_behind() {
+    let mut world = World::new();
+    world.declare("dead");
+    world.declare_dead_lettering("work", "dead", &[]);
+    world.fill("", "work", &vec!["x".repeat(10_000); 10]);
+    world.log.is_behind = true;
+    world.reject_all("work");
+    assert_eq!(world.ready("dead"), 2);
+    world.now += 1;
+    let mut effects = Vec::new();
+    world.shard.expire(world.now, &mut world.log, &mut effects);
+    world.answered(effects);
+    assert_eq!(world.ready("dead"), 4);
+    world.log.is_behind = false;
+    world.tick_until_still();
+    assert_eq!(world.ready("dead"), 10);
 }
 
 #[test]

@@ -188,3 +188,9 @@ impl CommitLog {
         })
     }
 }
+
+/// Whether so much waits to be written that the broker's own work should slow down.
+pub(crate) fn is_behind(journal: &Journal<OsDisk>) -> bool {
+    const PENDING_BYTES_MAX: u64 = 16 << 20;
+    journal.pending_bytes() > PENDING_BYTES_MAX
+}

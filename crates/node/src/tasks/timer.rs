@@ -3,17 +3,22 @@
 //! Long work runs in slices, with the shard released between them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use menzil_base::log;
 
 use crate::driver::Node;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
+use crate::storage::commit_log;
 
 /// The shortest interval between log reports of undeliverable delayed messages, in milliseconds.
 const LOG_INTERVAL_MS: u64 = 1000;
 
 /// The most messages logged in one report.
 const LOG_LINES_MAX: usize = 8;
+
+/// The pause between slices while the journal is behind.
+const SLOWED_PAUSE: Duration = Duration::from_millis(2);
 
 /// Runs the shard's timed work whenever it is due, until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
@@ -24,6 +29,9 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
         let due_ms = run_due_work(&node, &shard, &mut last_logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
+        if due_ms == 0 && commit_log::is_behind(&node.journal) {
+            tokio::time::sleep(SLOWED_PAUSE).await;
+        }
         drop(timer_guard);
         let sleep = async {
             let has_deadline = due_ms != u64::MAX;

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
-use menzil_core::{QueueView, Targets};
+use menzil_core::{DeadLetterWait, QueueView, Targets};
 use menzil_model::{Map, QueueId};
 
+use super::controls::Explanation;
 use crate::doctor::finding::{Finding, Kind};
 use crate::doctor::words::{format_count, format_number, quoted};
 use crate::doctor::{Host, remedies};
@@ -14,7 +15,51 @@ const FOLLOWED_MAX: usize = 200;
 /// The maximum number of queues that a finding names.
 const NAMED_MAX: usize = 3;
 
-pub(super) fn missing_exchange_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
+/// Whether the queue keeps dead letters for a reason that no finding about their target gives.
+pub(super) fn are_on_hold(queue: &QueueView) -> bool {
+    queue.dead_letter_wait.is_some()
+        || (queue.waiting_dead_letters > 0 && queue.dead_letter_route().is_none())
+}
+
+/// Describes a queue for which [`are_on_hold`] is true.
+pub(super) fn hold_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
+    let Some(Explanation { cause, remedy }) = explain_wait(queue) else {
+        return missing_exchange_finding(host, queue);
+    };
+    let name = &queue.definition.name;
+    let text = format!(
+        "Queue {} keeps {}. {cause}.",
+        quoted(name),
+        format_count(queue.waiting_dead_letters, "dead letter"),
+    );
+    Finding::for_queue(Kind::OnHold, name, text, format!("{remedy}."))
+}
+
+pub(super) fn explain_wait(queue: &QueueView) -> Option<Explanation> {
+    let (exchange, routing_key) = queue.dead_letter_route()?;
+    Some(match queue.dead_letter_wait? {
+        DeadLetterWait::Route => Explanation {
+            cause: format!(
+                "Its dead letters wait because exchange {} routes {} to no queue",
+                quoted(exchange),
+                routing_key.map_or_else(|| "some of them".to_owned(), quoted),
+            ),
+            remedy:
+                "Create the missing exchange, queue or binding, and they continue by themselves"
+                    .to_owned(),
+        },
+        DeadLetterWait::LoopLimit => Explanation {
+            cause: "Its rejected messages wait because the headers that they gain in their retry \
+                    loop would fill the disk"
+                .to_owned(),
+            remedy: "Find out why its consumers reject them. They continue as messages are \
+                     acknowledged, and sooner with more disk space"
+                .to_owned(),
+        },
+    })
+}
+
+fn missing_exchange_finding(host: &Host<'_>, queue: &QueueView) -> Finding {
     let name = &queue.definition.name;
     let text = format!(
         "Queue {} keeps {} from before its dead-letter exchange was removed.",

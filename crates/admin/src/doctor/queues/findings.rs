@@ -97,6 +97,10 @@ impl ProblemQueue<'_> {
             )
         } else if let Some(explanation) = controls::explain(self.host, queue) {
             return explanation;
+        } else if queue.waiting_dead_letters > queue.ready
+            && let Some(explanation) = dead_letters::explain_wait(queue)
+        {
+            return explanation;
         } else if queue.consumers == 0
             && queue.definition.name.as_bytes().starts_with(b"mqtt.share/")
         {

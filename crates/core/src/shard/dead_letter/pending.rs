@@ -19,9 +19,6 @@ use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::QueueRef;
 use crate::shard::{DiscardReason, Queues};
 
-/// The maximum number of messages in one disk read.
-const READ_MESSAGES_MAX: usize = 512;
-
 /// The delay in milliseconds before a refused dead letter is retried. The retry happens earlier if
 /// the refusing queue gets room.
 pub(super) const RETRY_DELAY_MS: u64 = 1000;
@@ -61,8 +58,8 @@ impl Queues {
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         if pending_letters.len() == 0 {
             pending_letters.set_count_max(self.expired_count_max);
-            pending_letters.lowered_untried_max = Some(self.expiry_batch.count_max);
         }
+        pending_letters.lowered_untried_max = Some(self.expiry_batch.count_max);
         for sequence in &sequences {
             pending_letters.push(*sequence, reason);
         }
@@ -161,6 +158,29 @@ impl Queues {
         has_excess
     }
 
+    /// Prepares a queue's dead letters for attempts with this generation of the topology.
+    pub(super) fn begin_dead_letter_attempts(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        slot: SlotIndex,
+        generation: u64,
+    ) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
+            return;
+        };
+        pending_letters.record_disk_read_completed();
+        pending_letters.begin_attempts(generation);
+        // With a fixed routing key, the first one that waits for a route usually stands for all.
+        let settings = queue.settings.dead_letters.as_deref();
+        if settings.is_some_and(|settings| settings.routing_key.is_none()) {
+            pending_letters.retry_all_if_due(generation, now);
+        }
+    }
+
     pub(super) fn remove_pending_dead_letter(
         &mut self,
         id: QueueId,
@@ -227,7 +247,8 @@ impl Queues {
         attempt: DeadLetterAttempt,
     ) {
         let limits = DiskReadLimits {
-            messages: READ_MESSAGES_MAX,
+            // Thousands of queues can read at once, as after a start.
+            messages: self.expiry_batch.count_max,
             bytes: self.content_memory.disk_read_batch_bytes(),
             end_sequence: Sequence(u64::MAX),
         };

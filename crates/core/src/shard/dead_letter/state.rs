@@ -22,6 +22,10 @@ const DEAD_LETTERS_PER_CALL: u32 = 256;
 /// The maximum number of message bytes dead-lettered in one call into the shard.
 const DEAD_LETTER_BYTES_PER_CALL: u64 = 4 << 20;
 
+/// The rate of dead letters while the journal is behind. Publishers wait for their commits, but nothing
+/// else would slow down dead letters, and the confirms of all clients would wait behind them.
+const SLOWED_BYTES_PER_MS: u64 = 16 << 10;
+
 /// Limits on the refused publishes that wait to be dead-lettered. Further ones are dropped.
 const REFUSED_PUBLISHES_MAX: usize = 4096;
 
@@ -38,6 +42,9 @@ pub(crate) struct DeadLetterState {
     messages_left: u32,
     /// The number of bytes that the current call may still dead-letter.
     bytes_left: u64,
+    /// The end of what has been dead-lettered while the journal was behind, on a clock that advances by
+    /// [`SLOWED_BYTES_PER_MS`] in each millisecond.
+    slowed_until_bytes: u64,
     /// Queues with dead-lettering work left over for the next call into the shard.
     unfinished_queues: Vec<QueueId>,
     /// The refused publishes that wait to be dead-lettered, oldest first.
@@ -120,6 +127,20 @@ impl DeadLetterState {
     pub(super) fn charge_work_budget(&mut self, message: &Message) {
         self.messages_left = self.messages_left.saturating_sub(1);
         self.bytes_left = self.bytes_left.saturating_sub(message.total_bytes());
+    }
+
+    /// Whether dead letters must wait, because they have used up their rate and the journal is behind.
+    pub(super) fn must_wait_for_journal(&self, cx: &Context<'_>) -> bool {
+        self.slowed_until_bytes > (cx.now + 1).saturating_mul(SLOWED_BYTES_PER_MS)
+            && cx.log.is_behind()
+    }
+
+    pub(super) fn charge_slowed_rate(&mut self, now: u64, message: &Message) {
+        let start = now.saturating_mul(SLOWED_BYTES_PER_MS);
+        self.slowed_until_bytes = self
+            .slowed_until_bytes
+            .max(start)
+            .saturating_add(message.total_bytes());
     }
 
     /// Resets how many messages and bytes may be dead-lettered, for a new call into the shard.

@@ -289,8 +289,8 @@ impl Shard {
         }
 
         if has_changed {
-            // Cached routes depend on the queues' limits and TTLs.
-            self.topology.invalidate_routes();
+            // Cached routes depend on the queues' limits and TTLs, and dead letters may have new ones.
+            self.topology.reroute_all();
         }
     }
 

@@ -21,6 +21,8 @@ const REPLACEMENT_GROWTH_BYTES_MAX: u64 = 1024;
 const SHORT_TARGET_BYTES_MAX: u64 = 256 << 10;
 /// A replay may take the space before the alarm divided by this, and twice that share of the free disk space.
 const REPLAY_WEIGHT_FACTOR: u64 = 8;
+/// About twice what a message gains on its first round through a retry loop.
+const ROUND_WEIGHT_BYTES: u64 = 1024;
 const SEARCHED_DESTINATIONS_MAX: usize = 200;
 
 /// Why a publish must wait.
@@ -367,6 +369,31 @@ impl Shard {
             && blocks
                 .own_excess(BacklogId::Queue(target))
                 .is_some_and(|excess| excess.exemption() == Exemption::Nobody)
+    }
+
+    /// Returns the size of a retry loop through these queues, if the `x-death` headers of the messages in
+    /// `source` could use up the remaining disk space.
+    pub(crate) fn measure_outgrowing_loop(
+        &self,
+        source: QueueId,
+        targets: &[QueueId],
+    ) -> Option<u64> {
+        let stage = self.monitoring.blocks.pressure.disk;
+        if stage >= Stage::Throttling {
+            return None;
+        }
+        let queue = self.queues.by_id.get(&source)?;
+        let measure = |id| Measurement::of(&self.queues.by_id, id);
+        let returns_them =
+            |id: &QueueId| !measure(*id).has_consumer && self.routable_dead_letters(*id).is_some();
+        if !stage.blocks_weight(queue.index.len() * ROUND_WEIGHT_BYTES)
+            || !targets.iter().any(returns_them)
+        {
+            return None;
+        }
+        let others = targets.iter().filter(|id| **id != source);
+        let queues = others.chain([&source]);
+        Some(queues.map(|id| measure(*id).message_bytes).sum())
     }
 
     /// Records that a dead letter of `source` waits for `target`.

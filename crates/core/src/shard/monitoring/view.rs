@@ -10,8 +10,8 @@ use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
 use crate::queue::{
-    AlertThresholds, ConsumerLag, DeliveryControl, DeliveryRate, Overflow, Queue, QueueCounters,
-    Settings,
+    AlertThresholds, ConsumerLag, DeadLetterWait, DeliveryControl, DeliveryRate, Overflow, Queue,
+    QueueCounters, Settings,
 };
 use crate::shard::{Clients, OldestEntriesView, Queues, Shard};
 use crate::statistics::{Consumed, Publishes, QueueStorage};
@@ -51,6 +51,9 @@ pub struct QueueView {
     pub is_paused: bool,
     /// The unacknowledged entries that wait to be dead-lettered.
     pub waiting_dead_letters: u64,
+    /// Why those wait.
+    #[doc(hidden)]
+    pub dead_letter_wait: Option<DeadLetterWait>,
     /// The control that keeps the ready entries waiting.
     #[doc(hidden)]
     pub limited_by: Option<DeliveryControl>,
@@ -391,6 +394,7 @@ fn queue_view(shard: &Shard, queue: &Queue) -> QueueView {
         is_on_hold: shard.lockout.prevents_deletion(queue),
         is_paused: queue.is_paused(),
         waiting_dead_letters: queue.pending_dead_letter_count(),
+        dead_letter_wait: queue.dead_letter_wait(),
         limited_by: queue.limiting_control(|| {
             shard
                 .clients

@@ -1,6 +1,8 @@
 //! How dead letters and delayed messages meet a blocked backlog.
 
-use menzil_core::{Body, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request};
+use menzil_core::{
+    Body, DeadLetterWait, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request, Stage,
+};
 use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 
 use super::{
@@ -510,4 +512,42 @@ fn a_retry_loop_stops_at_the_excess_of_a_quota() {
     review(&mut world);
     let delivery_count: usize = (0..3).map(|_| world.tick(1000).len()).sum();
     assert_eq!(delivery_count, 1, "the loop continues");
+}
+
+#[test]
+fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() {
+    const COUNT: u64 = 10_000;
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_dead_lettering("work", "wait", &[]);
+    world.declare_dead_lettering("wait", "work", &[("x-message-ttl", Value::I32(100))]);
+    world.fill("", "work", &vec!["x".repeat(100); COUNT as usize]);
+    world.shard.set_pressure(Pressure {
+        disk: Stage::Blocking {
+            headroom_bytes: 1 << 20,
+        },
+        ..LOW_DISK
+    });
+    let mut rejected_count = 0;
+    for _ in 0..60 {
+        while let Some((tag, _)) = world.take("work", false) {
+            world.reject(key(1, 1), tag);
+            rejected_count += 1;
+        }
+        world.tick(1000);
+    }
+    assert!(
+        (COUNT + 1..COUNT + 20).contains(&rejected_count),
+        "{rejected_count}"
+    );
+
+    let view = world.shard.view_queue(b"work").unwrap();
+    assert_eq!(view.dead_letter_wait, Some(DeadLetterWait::LoopLimit));
+
+    let mut taken_count = 0;
+    for _ in 0..150 {
+        taken_count += world.drain("work").len() as u64;
+        world.tick(1000);
+        world.tick_until_still();
+    }
+    assert_eq!(taken_count, COUNT);
 }

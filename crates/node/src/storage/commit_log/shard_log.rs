@@ -214,6 +214,10 @@ impl Log for ShardLog<'_> {
         self.journal.free_bytes()
     }
 
+    fn is_behind(&self) -> bool {
+        super::is_behind(self.journal)
+    }
+
     fn has_appended(&self) -> bool {
         self.appended_bytes() > 0
     }
