@@ -129,8 +129,8 @@ pub use self::{
     },
     headers::death::properties_with_bcc,
     mqtt::{
-        ClientDelivery, ClientInFlight, mqtt_properties_as_amqp, shared_filter_of_name,
-        shared_queue_hint,
+        ClientDelivery, ClientInFlight, RetainedSource, RetainedSourceCheck,
+        mqtt_properties_as_amqp, shared_filter_of_name, shared_queue_hint,
     },
     policy::{Inclusion, check_policy_level, is_policy_key},
     queue::{

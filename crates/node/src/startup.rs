@@ -105,7 +105,7 @@ impl Startup {
         } = self;
         *users.topic_access.rules.lock() = topic_rules;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
-        let shard_settings = shards::shard_settings(&settings, &pager)?;
+        let shard_settings = shards::shard_settings(&settings, &pager, &users.topic_access)?;
         let vhost_settings = watch::Sender::new(VhostSettings::new(&settings));
 
         let (journal, shards, cluster) = if let Some((peers, runtime)) = member {

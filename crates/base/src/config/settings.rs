@@ -350,6 +350,9 @@ declare_settings! {
         Rule::OneOf(&["drop-oldest", "drop-newest", "disconnect"]);
     /// Whether QoS 0 messages are queued in memory for offline clients.
     mqtt_queue_qos0: bool = false, Rule::Boolean, Reloadable;
+    /// Whether a new subscription gets a retained message only if the topic rules still let its
+    /// publisher publish it.
+    mqtt_check_retain_source: bool = false, Rule::Boolean;
     /// How a shared subscription picks a member: `round-robin`, `least-in-flight` or `sticky`.
     mqtt_shared_strategy: SharedStrategy = SharedStrategy::RoundRobin,
         Rule::OneOf(&["round-robin", "least-in-flight", "sticky"]);

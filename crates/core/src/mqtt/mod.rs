@@ -41,6 +41,7 @@ pub(crate) use properties::{
 pub(crate) use retained::{
     RetainedSearchBudget, RetainedSearchResult, RetainedTopics, SortedTopicBlock,
 };
+pub use retained::{RetainedSource, RetainedSourceCheck};
 pub(crate) use session::{
     DeliveryFlags, RetainedDeliveryCursor, SESSION_FLAG_BITS, Session, SessionConnection,
 };

@@ -9,6 +9,7 @@
 
 mod cursor;
 mod levels;
+mod source;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,6 +19,7 @@ use menzil_model::fact::RetainedRecord;
 use smallvec::SmallVec;
 
 use cursor::Cursor;
+pub use source::{RetainedSource, RetainedSourceCheck};
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;
@@ -38,8 +40,18 @@ const AFTER_SUBTOPICS: u8 = SEPARATOR + 1;
 /// A topic with its levels separated by U+0000.
 type TopicSortKey = Box<[u8]>;
 
+/// What the index knows about one retained message.
+#[derive(Clone, Debug)]
+pub(crate) struct Retained {
+    pub(crate) record: RetainedRecord,
+    /// The publisher, if it was recorded.
+    pub(crate) source: Option<Arc<RetainedSource>>,
+}
+
+type Topic = (TopicSortKey, Retained);
+
 /// A block of the sorted list of retained topics.
-pub(crate) type SortedTopicBlock = Arc<Vec<(TopicSortKey, RetainedRecord)>>;
+pub(crate) type SortedTopicBlock = Arc<Vec<Topic>>;
 
 /// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +63,8 @@ pub(crate) struct RetainedTopics {
     bytes: u64,
     /// The number of topics for which the blocks have memory.
     capacity: usize,
+    /// The total size of the sources.
+    source_bytes: u64,
 }
 
 /// The remaining limits of a search for retained messages. A search always advances by at least one
@@ -84,6 +98,15 @@ fn sort_key_to_topic(key: &[u8]) -> Vec<u8> {
         .collect()
 }
 
+impl Retained {
+    /// Whether the publisher may no longer publish this message, so that no new subscription gets it.
+    pub(crate) fn is_withheld(&self, check: &dyn RetainedSourceCheck, topic: &[u8]) -> bool {
+        self.source
+            .as_ref()
+            .is_some_and(|source| !check.may_publish(source, topic))
+    }
+}
+
 impl RetainedTopics {
     pub(crate) fn len(&self) -> usize {
         self.count
@@ -94,17 +117,37 @@ impl RetainedTopics {
         self.bytes
     }
 
+    pub(crate) fn source_bytes(&self) -> u64 {
+        self.source_bytes
+    }
+
     /// Returns the approximate memory of the index.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let block_bytes = self.capacity * size_of::<(TopicSortKey, RetainedRecord)>();
-        block_bytes as u64 + self.count as u64 * NAME_OVERHEAD_BYTES + self.bytes
+        let block_bytes = self.capacity * size_of::<Topic>();
+        block_bytes as u64
+            + self.count as u64 * NAME_OVERHEAD_BYTES
+            + self.bytes
+            + self.source_bytes
     }
 
     pub(crate) fn get(&self, topic: &[u8]) -> Option<RetainedRecord> {
+        self.find(topic).map(|retained| retained.record)
+    }
+
+    pub(crate) fn find(&self, topic: &[u8]) -> Option<&Retained> {
         let key = topic_to_sort_key(topic);
         let (_, block) = self.block_containing(&key)?;
         let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        block.get(position).map(|(_, record)| *record)
+        block.get(position).map(|(_, retained)| retained)
+    }
+
+    /// Records the publisher of a topic's retained message.
+    pub(crate) fn set_source(&mut self, topic: &[u8], source: RetainedSource) {
+        if let Some(record) = self.get(topic) {
+            self.source_bytes += source.size_bytes(topic);
+            let source = Some(Arc::new(source));
+            self.replace(topic, Retained { record, source });
+        }
     }
 
     /// Returns the block of the sorted topic list that would contain a key.
@@ -113,8 +156,13 @@ impl RetainedTopics {
         self.blocks.range::<[u8], _>(until).next_back()
     }
 
-    /// Sets a topic's retained message. Returns the previous one.
+    /// Sets a topic's retained message, without a source. Returns the previous one.
     pub(crate) fn set(&mut self, topic: &[u8], record: RetainedRecord) -> Option<RetainedRecord> {
+        let source = None;
+        self.replace(topic, Retained { record, source })
+    }
+
+    fn replace(&mut self, topic: &[u8], retained: Retained) -> Option<RetainedRecord> {
         let key = topic_to_sort_key(topic);
         // A topic that sorts before all others goes into the first block.
         let first = self
@@ -122,7 +170,7 @@ impl RetainedTopics {
             .or_else(|| self.blocks.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
             self.count_inserted_topic(&key);
-            self.insert_block(Arc::new(vec![(key, record)]));
+            self.insert_block(Arc::new(vec![(key, retained)]));
             return None;
         };
         // The block is removed and inserted again, because its first topic, which is its key in the
@@ -132,11 +180,11 @@ impl RetainedTopics {
         let previous = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(position) => {
                 let existing = topics.get_mut(position).map(|(_, message)| message);
-                existing.map(|existing| std::mem::replace(existing, record))
+                existing.map(|existing| std::mem::replace(existing, retained))
             }
             Err(position) => {
                 self.count_inserted_topic(&key);
-                topics.insert(position, (key, record));
+                topics.insert(position, (key, retained));
                 None
             }
         };
@@ -150,7 +198,14 @@ impl RetainedTopics {
         if let Some(upper_half) = upper_half {
             self.insert_block(Arc::new(upper_half));
         }
-        previous
+        previous.map(|previous| self.count_removed_message(topic, &previous))
+    }
+
+    fn count_removed_message(&mut self, topic: &[u8], removed: &Retained) -> RetainedRecord {
+        if let Some(source) = &removed.source {
+            self.source_bytes -= source.size_bytes(topic);
+        }
+        removed.record
     }
 
     /// Inserts a block under its first topic. An empty block is dropped.
@@ -168,7 +223,7 @@ impl RetainedTopics {
     }
 
     /// Fills a removed block to the size of a new one, with the topics that follow `key`.
-    fn refill(&mut self, topics: &mut Vec<(TopicSortKey, RetainedRecord)>, key: &[u8]) {
+    fn refill(&mut self, topics: &mut Vec<Topic>, key: &[u8]) {
         let after = (Bound::Excluded(key), Bound::Unbounded);
         let next = self.blocks.range::<[u8], _>(after).next();
         if let Some(first) = next.map(|(first, _)| first.clone())
@@ -196,14 +251,14 @@ impl RetainedTopics {
         let position = block.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         let mut block = self.remove_block(&first)?;
         let topics = Arc::make_mut(&mut block);
-        let (_, record) = topics.remove(position);
+        let (_, removed) = topics.remove(position);
         if (1..BLOCK_TOPICS_MIN).contains(&topics.len()) {
             self.refill(topics, &key);
         }
         self.insert_block(block);
         self.count -= 1;
         self.bytes -= key.len() as u64;
-        Some(record)
+        Some(self.count_removed_message(topic, &removed))
     }
 
     /// Finds the topics following `after` that match a filter, in order. A wildcard in the first
@@ -214,16 +269,17 @@ impl RetainedTopics {
         after: Option<&[u8]>,
         budget: &mut RetainedSearchBudget,
     ) -> RetainedSearchResult {
-        self.find_wanted_topics(filter, after, budget, |_| true)
+        self.find_wanted_topics(filter, after, budget, None, |_| true)
     }
 
-    /// Like [`RetainedTopics::find_matching_topics`], but skips unwanted messages. Each of those
-    /// counts as a seek.
+    /// Like [`RetainedTopics::find_matching_topics`], but skips unwanted messages, and those whose
+    /// source fails the check. Each of those counts as a seek.
     pub(crate) fn find_wanted_topics(
         &self,
         filter: &[u8],
         after: Option<&[u8]>,
         budget: &mut RetainedSearchBudget,
+        check: Option<&dyn RetainedSourceCheck>,
         is_wanted: impl Fn(&RetainedRecord) -> bool,
     ) -> RetainedSearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
@@ -234,11 +290,14 @@ impl RetainedTopics {
         }
         let mut found: Vec<(Vec<u8>, RetainedRecord)> = Vec::new();
         let resume_after = loop {
-            let Some(&(ref key, record)) = cursor.topic() else {
+            let Some((key, retained)) = cursor.topic() else {
                 break None;
             };
+            let record = retained.record;
+            let is_withheld =
+                || check.is_some_and(|check| retained.is_withheld(check, &sort_key_to_topic(key)));
             match next_search_step(&levels, key) {
-                TopicSearchStep::Match if !is_wanted(&record) => {
+                TopicSearchStep::Match if !is_wanted(&record) || is_withheld() => {
                     if budget.seeks == 0 {
                         break Some(sort_key_to_topic(key));
                     }
@@ -280,10 +339,10 @@ impl RetainedTopics {
 
     pub(crate) fn topics_in_block(
         block: &SortedTopicBlock,
-    ) -> impl Iterator<Item = (Vec<u8>, RetainedRecord)> + '_ {
+    ) -> impl Iterator<Item = (Vec<u8>, &Retained)> {
         block
             .iter()
-            .map(|(key, record)| (sort_key_to_topic(key), *record))
+            .map(|(key, retained)| (sort_key_to_topic(key), retained))
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -297,6 +356,10 @@ impl RetainedTopics {
             topics.iter().map(|(key, _)| key.len() as u64).sum::<u64>(),
             self.bytes
         );
+        let sources = topics
+            .iter()
+            .filter_map(|(key, retained)| Some(retained.source.as_ref()?.size_bytes(key)));
+        assert_eq!(sources.sum::<u64>(), self.source_bytes);
         assert!(topics.is_sorted_by(|a, b| a.0 < b.0));
         let capacities = self.blocks.values().map(|block| block.capacity());
         assert_eq!(capacities.sum::<usize>(), self.capacity);

@@ -20,6 +20,7 @@ use super::replication::resume;
 use super::session::Sessions;
 use super::session::deleted_users;
 use super::{NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
+use crate::mqtt::RetainedSource;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::queue::{PauseChange, Queue, RemovedEntryCounter, single_range};
@@ -224,6 +225,9 @@ impl Shard {
         }
         if let Some(change) = PauseChange::from_metadata(section, key, value) {
             return self.apply_pause_change(change);
+        }
+        if let Some((source, topic)) = RetainedSource::from_metadata(section, key, value) {
+            return self.sessions.retained.set_source(topic, source);
         }
         self.audit.apply(section, key, value);
         self.lockout.apply(section, key, value);

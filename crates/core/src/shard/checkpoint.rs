@@ -193,11 +193,18 @@ fn write_bindings(
 }
 
 fn write_retained_messages(blocks: &[SortedTopicBlock], sink: &mut dyn FnMut(&Fact)) {
-    for (topic, message) in blocks.iter().flat_map(RetainedTopics::topics_in_block) {
+    for (topic, retained) in blocks.iter().flat_map(RetainedTopics::topics_in_block) {
+        let source = retained
+            .source
+            .as_ref()
+            .map(|source| source.to_fact(&topic));
         sink(&Fact::Retained {
             topic: topic.into(),
-            kept: Some(message),
+            kept: Some(retained.record),
         });
+        if let Some(source) = source {
+            sink(&source);
+        }
     }
 }
 

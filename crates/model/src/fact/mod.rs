@@ -57,6 +57,10 @@ use crate::{Class, ExchangeId, Message, Name, QueueId, Sequence, Table, Value};
 /// The version that [`Fact::encode`] writes.
 pub const FORMAT_VERSION: u8 = 2;
 
+/// The section of the [`Fact::Catalogued`] that names the publisher of a retained message.
+#[doc(hidden)]
+pub const RETAINED_SOURCE_SECTION: &str = "retained-source";
+
 /// The type of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -570,6 +574,11 @@ impl Fact {
     /// Returns the record class, which determines how a damaged record is handled.
     pub fn class(&self) -> Class {
         match self {
+            Self::Catalogued { section, .. }
+                if section.as_bytes() == RETAINED_SOURCE_SECTION.as_bytes() =>
+            {
+                Class::Session
+            }
             Self::VirtualHostCreated { .. }
             | Self::VirtualHostDeleted
             | Self::Catalogued { .. }

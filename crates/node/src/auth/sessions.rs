@@ -7,6 +7,7 @@ pub mod bridges;
 pub mod cleared_passwords;
 pub mod import;
 pub mod permissions;
+pub(crate) mod retained;
 pub mod review;
 
 use menzil_base::config::{Listener, Settings};

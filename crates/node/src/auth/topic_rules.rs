@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use menzil_base::config::{Access, Settings};
 use menzil_base::dynamic_security::DynamicSecurity;
 use menzil_base::topic_pattern::{Pattern, Substitution};
-use menzil_core::TopicRights;
+use menzil_core::{SessionOwner, TopicRights};
 use menzil_mqtt::codec::ReasonCode;
 
 pub use access::TopicAccess;
@@ -80,6 +80,20 @@ impl TopicRules {
             .unwrap_or(&self.common)
             .as_ref()?;
         Some(rules.rights_of(client_id, user, is_anonymous))
+    }
+
+    /// Like [`Self::client_rights`], for the stored owner of a session.
+    pub(crate) fn owner_rights(
+        &self,
+        scope: &[u8],
+        client_id: &[u8],
+        owner: &SessionOwner,
+    ) -> Option<TopicRights> {
+        let (user, is_anonymous) = match owner.unverified_name() {
+            Some(given) => (given, false),
+            None => (owner.name(), owner.is_anonymous()),
+        };
+        self.client_rights(scope, client_id, user.as_bytes(), is_anonymous)
     }
 }
 

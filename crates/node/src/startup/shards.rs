@@ -15,7 +15,8 @@ use menzil_core::{
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
-use crate::auth::sessions::session_settings;
+use crate::auth::sessions::retained::SourceRules;
+use crate::auth::sessions::{TopicAccess, session_settings};
 use crate::driver::recovery::{RecoveredShard, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
@@ -238,8 +239,10 @@ fn log_damage(journal: &Journal<OsDisk>) {
 pub(super) fn shard_settings(
     settings: &Settings,
     pager: &Arc<Pager>,
+    topic_access: &TopicAccess,
 ) -> Result<ShardSettings, String> {
     let scratch = ScratchFile::new(settings.data_dir.clone()).with_pager(pager);
+    let source_rules = Arc::new(SourceRules(Arc::clone(&topic_access.rules)));
     Ok(ShardSettings {
         content_bytes_max: settings.body_cache_bytes.0,
         index_page_entries: settings.index_page_entries,
@@ -260,6 +263,7 @@ pub(super) fn shard_settings(
             publish_interceptors: publish_interceptors(&settings.message_stamps),
             reports_presence: settings.mqtt_presence,
             sessions_count_payloads: settings.mqtt_session_counts_payloads,
+            retained_source_check: settings.mqtt_check_retain_source.then_some(source_rules),
             adds_sent_time: settings
                 .message_stamps
                 .iter()

@@ -106,6 +106,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         }
     }
     for (key, setting) in [
+        ("check_retain_source", "mqtt_check_retain_source"),
         ("queue_qos0_messages", "mqtt_queue_qos0"),
         ("retain_available", "mqtt_retain"),
     ] {

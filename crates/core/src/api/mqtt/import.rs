@@ -9,13 +9,14 @@ use menzil_model::fact::Subscription;
 use menzil_model::{Name, QueueId};
 
 use super::request::TopicPublish;
+use crate::mqtt::RetainedSource;
 
 /// One step of an import. Its topics and filters are well-formed.
 #[derive(Clone, Debug)]
 pub enum Step<'a> {
     /// Stores a retained message, unless its topic already has one. It is not delivered to current
-    /// subscribers.
-    Retain(TopicPublish<'a>),
+    /// subscribers. The second field is its publisher, if that is known.
+    Retain(TopicPublish<'a>, Option<RetainedSource>),
     /// Creates an incomplete session with this client identifier, unless a complete one exists.
     Begin(Bytes),
     /// Appends a message to an incomplete session. Messages that were sent come first, with their

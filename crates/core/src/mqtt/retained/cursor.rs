@@ -7,11 +7,7 @@ use std::collections::btree_map::Range;
 use std::iter::Peekable;
 use std::ops::Bound;
 
-use menzil_model::fact::RetainedRecord;
-
-use super::{RetainedTopics, SortedTopicBlock, TopicSortKey};
-
-type Topic = (TopicSortKey, RetainedRecord);
+use super::{RetainedTopics, SortedTopicBlock, Topic, TopicSortKey};
 
 pub(super) struct Cursor<'a> {
     topics: &'a RetainedTopics,
@@ -93,6 +89,7 @@ impl<'a> Cursor<'a> {
 
 #[cfg(test)]
 mod tests {
+    use menzil_model::fact::RetainedRecord;
     use proptest::prelude::*;
 
     use super::*;

@@ -19,7 +19,8 @@ use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Options, SESSION_FLAG_BITS, SessionOwner, SessionTarget, TopicPublish, TopicRoute,
+    Options, RetainedSource, SESSION_FLAG_BITS, SessionOwner, SessionTarget, TopicPublish,
+    TopicRoute,
 };
 use crate::publish_rules as rules;
 use crate::shard::Shard;
@@ -48,7 +49,9 @@ impl Shard {
     ) -> Result<Option<QueueId>, Refusal> {
         let cx = &mut Context { now, log, effects };
         let result = match step {
-            Step::Retain(publish) => self.import_retained(cx, &publish).map(|()| None),
+            Step::Retain(publish, source) => self
+                .import_retained(cx, &publish, source.as_ref())
+                .map(|()| None),
             Step::Begin(client_id) => self.begin_import(cx, client_id).map(Some),
             Step::Enqueue(id, publish, stage) => {
                 self.import_message(cx, id, &publish, stage).map(|()| None)
@@ -66,6 +69,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         publish: &TopicPublish<'_>,
+        source: Option<&RetainedSource>,
     ) -> Result<(), Refusal> {
         if self.sessions.retained.get(publish.topic).is_some() {
             return Err(Refusal::Exists);
@@ -85,6 +89,9 @@ impl Shard {
         );
         if admission.is_refused() {
             return Err(Refusal::Limit);
+        }
+        if let Some(source) = source {
+            self.record_retained_source(source, &mut admission);
         }
 
         let pending = PendingEntries::default();

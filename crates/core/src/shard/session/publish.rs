@@ -351,6 +351,10 @@ impl Shard {
             }
         }
 
+        if publish.retain {
+            self.record_retained_publisher(publisher.session, &mut admission);
+        }
+
         let has_recipient = !immediate.is_empty() || admission.reaches_a_queue();
         if has_recipient {
             self.queues.count_routed_mqtt_publish(publisher);

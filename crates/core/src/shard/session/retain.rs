@@ -21,8 +21,8 @@ use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::mqtt::{
-    DeliveryFlags, Options, RetainedSearchBudget, RetainedSearchResult, RetainedTopics,
-    SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
+    DeliveryFlags, Options, RetainedSearchBudget, RetainedSearchResult, RetainedSource,
+    RetainedTopics, SessionOwner, SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
 };
 use crate::publish_rules as rules;
 use crate::queue::{Queue, for_each_journal_record_of, mqtt_session_sequence};
@@ -30,7 +30,7 @@ use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::QueueRef;
 use crate::shard::replication::resume::RetainedState;
-use crate::shard::{DiscardReason, DiscardSource, Shard};
+use crate::shard::{DiscardReason, DiscardSource, Shard, ShardSettings};
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -95,6 +95,48 @@ impl Shard {
             && self.sessions.retained.get(publish.topic).is_some()
     }
 
+    /// Whether new subscriptions do not get a topic's retained message, because its publisher may no longer
+    /// publish it.
+    #[doc(hidden)]
+    pub fn withholds_retained(&self, topic: &[u8]) -> bool {
+        let check = self.settings.rules.retained_source_check.as_deref();
+        check
+            .zip(self.sessions.retained.find(topic))
+            .is_some_and(|(check, retained)| retained.is_withheld(check, topic))
+    }
+
+    /// Adds the client of a session as the source of the message that `admission` retains.
+    pub(super) fn record_retained_publisher(&self, id: QueueId, admission: &mut AdmissionResult) {
+        if self.settings.rules.retained_source_check.is_some()
+            && let Some(session) = self.queues.find_session(id)
+            && SessionOwner::decode(&session.user) != SessionOwner::bridge()
+        {
+            let source = RetainedSource {
+                client_id: session.client_id.clone(),
+                user: session.user.clone(),
+            };
+            self.record_retained_source(&source, admission);
+        }
+    }
+
+    pub(super) fn record_retained_source(
+        &self,
+        source: &RetainedSource,
+        admission: &mut AdmissionResult,
+    ) {
+        if self.settings.rules.retained_source_check.is_none() || self.is_below_feature_level_3() {
+            return;
+        }
+        let facts = &mut admission.accompanying_facts;
+        let fact = facts.iter().find_map(|fact| {
+            let Fact::Retained { topic, kept } = fact else {
+                return None;
+            };
+            kept.map(|_| source.to_fact(topic))
+        });
+        facts.extend(fact);
+    }
+
     /// Enqueues more retained messages if the session's queue has room.
     pub(crate) fn enqueue_more_retained_messages(
         &mut self,
@@ -112,7 +154,7 @@ impl Shard {
             let record = self.resumption.retained_state(session_ref.id);
             let Some(facts) =
                 self.sessions
-                    .next_retained_batch(&self.settings.sessions, cx.now, queue, record)
+                    .next_retained_batch(&self.settings, cx.now, queue, record)
             else {
                 return;
             };
@@ -157,11 +199,13 @@ impl Sessions {
     /// or the search is rate-limited.
     fn next_retained_batch(
         &mut self,
-        settings: &SessionSettings,
+        shard_settings: &ShardSettings,
         now: u64,
         queue: &mut Queue,
         record: Option<&RetainedState>,
     ) -> Option<Vec<Fact>> {
+        let settings = &shard_settings.sessions;
+        let check = shard_settings.rules.retained_source_check.as_deref();
         // Leave room for new publishes, which would otherwise displace the retained messages. The
         // queue is refilled once it is down to half of these limits.
         let ready_max = (settings.messages_max / 2).clamp(1, RETAINED_READY_MAX);
@@ -204,7 +248,7 @@ impl Sessions {
             resume_after,
         } = self
             .retained
-            .find_wanted_topics(&filter, start_after, &mut budget, is_wanted);
+            .find_wanted_topics(&filter, start_after, &mut budget, check, is_wanted);
         self.searches.set_seeks_left(now, budget.seeks);
 
         let packed = build_retained_entries(queue, now, &filter, options, &found);
@@ -291,9 +335,9 @@ impl Sessions {
     /// the first index and the length of a range of records.
     pub(crate) fn for_each_retained_record(&self, visit: &mut dyn FnMut(u64, u64)) {
         for block in self.retained.snapshot() {
-            for (_, record) in RetainedTopics::topics_in_block(&block) {
+            for (_, retained) in RetainedTopics::topics_in_block(&block) {
                 for_each_journal_record_of(
-                    &item_for_retained_message(&record),
+                    &item_for_retained_message(&retained.record),
                     &mut |first, count| visit(first, count),
                 );
             }
@@ -303,7 +347,9 @@ impl Sessions {
     /// Estimates the size of the retained messages in a checkpoint.
     pub(crate) fn retained_checkpoint_bytes(&self) -> u64 {
         let retained = &self.retained;
-        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.topic_name_bytes()
+        RETAINED_OVERHEAD_BYTES * retained.len() as u64
+            + retained.topic_name_bytes()
+            + retained.source_bytes()
     }
 
     /// Returns when the next retained message expires, or 0 if a search is waiting to resume.
@@ -354,7 +400,7 @@ impl Sessions {
             seeks: QUICK_CHECK_SEEKS,
         };
         let is_wanted = |message: &RetainedRecord| message.origin.index > stored_after;
-        let result = retained.find_wanted_topics(filter, None, &mut budget, is_wanted);
+        let result = retained.find_wanted_topics(filter, None, &mut budget, None, is_wanted);
         if result.found.is_empty() && result.resume_after.is_none() {
             return None;
         }

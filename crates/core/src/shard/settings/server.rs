@@ -11,6 +11,7 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Fact, Name, Properties, Table, Value};
 
 use crate::api::{Context, Object, QueueDeclare, Refusal};
+use crate::mqtt::RetainedSourceCheck;
 use crate::policy::Pattern;
 use crate::queue::queue_type;
 use crate::shard::{ObjectLimits, Shard, ShardSettings};
@@ -36,6 +37,9 @@ pub struct ShardRules {
     /// Whether the byte limit of an MQTT session counts as mosquitto's does.
     #[doc(hidden)]
     pub sessions_count_payloads: bool,
+    /// If set, the publishers of retained messages are recorded, and checked for each new subscription.
+    #[doc(hidden)]
+    pub retained_source_check: Option<Arc<dyn RetainedSourceCheck>>,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
     /// The maximum number of messages in a transaction. It is limited because a commit cannot be

@@ -142,12 +142,16 @@ impl Import<'_> {
         let content = message.check(&self.node.settings)?;
         require(!message.payload.is_empty(), Reason::Invalid)?;
         self.check_caller_may_publish(&message.topic)?;
-        let may_publish = |client| owner::may_publish(self.node, &self.listeners, client, message);
-        require(
-            message.publisher.as_ref().is_none_or(may_publish),
-            Reason::Publisher,
-        )?;
-        self.execute_step(Step::Retain(content.to_publish()))
+        let source = match &message.publisher {
+            Some(client) if !client.bridge => Some(owner::find_source(
+                self.node,
+                &self.listeners,
+                client,
+                message,
+            )?),
+            Some(_) | None => None,
+        };
+        self.execute_step(Step::Retain(content.to_publish(), source))
             .map(drop)
     }
 

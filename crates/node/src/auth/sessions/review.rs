@@ -464,28 +464,13 @@ pub(crate) fn session_topic_rights(
 ) -> Option<TopicRights> {
     let scope = client.listener.as_bytes();
     let owner = &client.owner;
-    let user_rights = |user: &Name| {
-        let is_anonymous = false;
-        rules?.client_rights(scope, &client.client_id, user.as_bytes(), is_anonymous)
-    };
-    let anonymous_rights = |user: &Name| {
-        let is_anonymous = true;
-        rules?.client_rights(scope, &client.client_id, user.as_bytes(), is_anonymous)
-    };
-
-    if let Some(given) = owner.unverified_name() {
-        return user_rights(given);
-    }
-    let mut rights = if owner.is_anonymous() {
-        anonymous_rights(owner.name())?
-    } else {
-        user_rights(owner.name())?
-    };
+    let mut rights = rules?.owner_rights(scope, &client.client_id, owner)?;
 
     let may_be_anonymous =
         matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name));
     if may_be_anonymous {
-        let other = anonymous_rights(owner.name())?;
+        let anonymous = SessionOwner::Anonymous(owner.name().clone());
+        let other = rules?.owner_rights(scope, &client.client_id, &anonymous)?;
         rights.read.extend(other.read);
         rights.write.extend(other.write);
         rights.denied.retain(|rule| other.denied.contains(rule));

@@ -70,6 +70,7 @@ impl RetainedCursor {
                 .iter()
                 .filter(|retained| retained.expires_at.is_none_or(|at| at > now_ms))
                 .filter(|retained| options.may_read(&retained.topic))
+                .filter(|retained| !shard.withholds_retained(&retained.topic))
                 .filter_map(|retained| shard.peek_retained(&retained.topic))
                 .collect()
         }))

@@ -90,7 +90,6 @@ const IGNORED: &[(&[&str], &str)] = &[
      "the listener has no certfile, or requires no client certificate"),
     (&["crlfile"], "require_certificate is not true"),
     (&["ciphers_tls1.3"], "the listener has no certfile, or Menzil has none of these suites"),
-    (&["check_retain_source"], "a retained message stays when its publisher loses its rights; delete it yourself"),
     (&["http_dir"], "Menzil does not serve files"),
 ];
 

@@ -7,7 +7,7 @@
 //! result from applying the listener's topic rules, such as an ACL file, to that client.
 
 use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
-use menzil_core::{SessionOwner, TopicRights};
+use menzil_core::{RetainedSource, SessionOwner, TopicRights};
 use menzil_model::Name;
 
 use super::request::{Client, Message, Session};
@@ -148,19 +148,33 @@ pub(super) fn listeners_for_vhost(node: &Node, vhost: &Name) -> Vec<Listener> {
     listeners
 }
 
-/// Whether the topic rules still let a client publish its retained message. Mosquitto withholds the
-/// message otherwise.
-pub(super) fn may_publish(
+/// Returns the publisher of a retained message, on a listener whose rules still let it publish. Mosquitto
+/// withholds the message if there is none.
+pub(super) fn find_source(
     node: &Node,
     listeners: &[Listener],
     client: &Client,
     message: &Message,
-) -> bool {
-    client.bridge
-        || listeners_for_port(listeners, client.port).any(|listener| {
-            topic_rights_on_listener(node, listener, client, client.user.is_empty())
-                .is_none_or(|topic_rights| topic_rights.may_write(message.topic.as_bytes()))
-        })
+) -> Result<RetainedSource, Failure> {
+    let is_anonymous = client.user.is_empty();
+    let may_publish = |listener: &&Listener| {
+        topic_rights_on_listener(node, listener, client, is_anonymous)
+            .is_none_or(|topic_rights| topic_rights.may_write(message.topic.as_bytes()))
+    };
+    let listener = listeners_for_port(listeners, client.port)
+        .find(may_publish)
+        .ok_or(Failure::LeftOut(Reason::Publisher))?;
+    let owner = if is_anonymous {
+        SessionOwner::Anonymous(Name::truncated_from(anonymous_name(listener).as_bytes()))
+    } else {
+        SessionOwner::User(Name::truncated_from(client.user.as_bytes()))
+    };
+    Ok(RetainedSource {
+        client_id: client.client_id.clone().into(),
+        user: owner
+            .encode_with_listener(listener.scope.as_bytes())
+            .unwrap_or_else(|| owner.encode()),
+    })
 }
 
 /// Chooses a listener by the client's port or, if that is ambiguous, by the import's default port.
