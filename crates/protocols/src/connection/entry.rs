@@ -35,7 +35,7 @@ use menzil_node::driver::Node;
 use tokio::time::{Sleep, sleep, timeout};
 
 use self::downstream::Downstream;
-use self::memory::MemoryUsage;
+use self::memory::{Forwarding, MemoryUsage};
 use self::upstream::{Stage, Upstream};
 use self::wait::LeaderWait;
 use super::closing::{self, RemainingInput};
@@ -302,6 +302,16 @@ impl ResumableTunnel {
         Ok(())
     }
 
+    fn forwarding(&self) -> Forwarding {
+        if self.awaits_leader() {
+            Forwarding::AwaitsLeader
+        } else if self.upstream.unsent_bytes() > 0 {
+            Forwarding::HasUnsentInput
+        } else {
+            Forwarding::Complete
+        }
+    }
+
     fn awaits_leader(&self) -> bool {
         self.wait.is_some()
     }
@@ -349,8 +359,14 @@ impl ResumableTunnel {
         let has_read_input = self.forward_input(cx, state, now_ms);
         self.report_delayed_input();
         let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
-        self.memory
-            .set_buffered_bytes(&state.node, &mut self.registration, buffered_bytes)?;
+        let forwarding = self.forwarding();
+        self.memory.set_buffered_bytes(
+            &state.node,
+            &mut self.registration,
+            buffered_bytes,
+            forwarding,
+            now_ms,
+        )?;
 
         if self
             .deadline_ms(now_ms)
@@ -450,7 +466,7 @@ impl ResumableTunnel {
             return false;
         };
         self.last_input_ms = now_ms;
-        self.memory.record_read(count);
+        self.memory.record_read(count, now_ms);
         self.downstream.push_reply(self.upstream.take_output());
         self.upstream.poll_send(cx);
         true

@@ -6,6 +6,11 @@
 //! is read slowly. It is not read at all while it waits for a leader. With a leader, reading must
 //! continue, because an incomplete message is freed only after its rest has arrived. Above the
 //! whole limit, a tunnel that grows beyond 1 MiB is closed.
+//!
+//! The input of a blocked client stays in its tunnel for as long as the block lasts. Near the memory
+//! watermark, such tunnels are closed until all relays together fit in a tenth of it.
+
+use std::sync::atomic::Ordering;
 
 use menzil_base::log;
 use menzil_node::cluster::state::Registration;
@@ -22,6 +27,21 @@ const THROTTLE_BYTES: u64 = 64 << 10;
 const CLOSE_BYTES: u64 = 1 << 20;
 /// A throttled client may send [`THROTTLE_BYTES`] in this time.
 const THROTTLE_INTERVAL_MS: u64 = 100;
+/// Near the watermark, the relays may keep this fraction of it for clients that make no progress.
+const WATERMARK_DIVISOR: u64 = 10;
+/// A tunnel is stuck after its leader has read nothing for this long.
+const UNREAD_MS_MAX: u64 = 2000;
+/// A tunnel is also stuck if its size has not changed for this long. Unused buffers are freed sooner.
+const UNCHANGED_MS_MAX: u64 = 12_000;
+const STUCK_CHECK_INTERVAL_MS: u64 = 1000;
+
+/// Whether the leader takes a tunnel's input.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Forwarding {
+    AwaitsLeader,
+    HasUnsentInput,
+    Complete,
+}
 
 /// The memory that one tunnel holds, and the state of its throttle.
 #[derive(Default)]
@@ -31,6 +51,10 @@ pub(super) struct MemoryUsage {
     /// Bytes that were read in the current interval.
     read_bytes: u64,
     interval_end_ms: u64,
+    /// When the size last changed, the client was last read, or the tunnel last lacked a leader.
+    progressed_at_ms: u64,
+    /// Whether the tunnel has been stuck, and has not become small or been read since.
+    was_stuck: bool,
 }
 
 impl MemoryUsage {
@@ -40,9 +64,14 @@ impl MemoryUsage {
         node: &Node,
         registration: &mut Registration,
         bytes: usize,
+        forwarding: Forwarding,
+        now_ms: u64,
     ) -> Result<(), End> {
         let bytes = bytes as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
         let node_bytes = registration.set_bytes(bytes);
+        if self.is_stuck(bytes, forwarding, now_ms) && are_relays_too_large(node, node_bytes) {
+            return Err(end_stuck_tunnel(node, registration, bytes));
+        }
         let limit = node.settings.assembling_bytes_per_node.0;
         let is_within_limit = self.update(
             bytes,
@@ -63,6 +92,21 @@ impl MemoryUsage {
         Err(End::Forced("not enough memory for its message".to_owned()))
     }
 
+    /// Whether the tunnel is large and has made no progress. `bytes` is its present size.
+    fn is_stuck(&mut self, bytes: u64, forwarding: Forwarding, now_ms: u64) -> bool {
+        if bytes != self.bytes || forwarding == Forwarding::AwaitsLeader {
+            self.progressed_at_ms = now_ms;
+        }
+        let wait_ms_max = match forwarding {
+            Forwarding::HasUnsentInput => UNREAD_MS_MAX,
+            Forwarding::AwaitsLeader | Forwarding::Complete => UNCHANGED_MS_MAX,
+        };
+        let is_large = bytes > THROTTLE_BYTES;
+        let is_stuck = is_large && now_ms.saturating_sub(self.progressed_at_ms) >= wait_ms_max;
+        self.was_stuck = is_stuck || (is_large && self.was_stuck);
+        is_stuck
+    }
+
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
     /// `bytes` is the size of this tunnel, and `node_bytes` that of all tunnels of the node.
     fn update(&mut self, bytes: u64, node_bytes: u64, limit: u64, has_alarm: bool) -> bool {
@@ -75,6 +119,10 @@ impl MemoryUsage {
 
     /// Whether the client may be read now. This starts a new interval if the last has ended.
     pub(super) fn allows_read(&mut self, now_ms: u64, awaits_leader: bool) -> bool {
+        // Each change of leader would otherwise add to the input of a blocked client.
+        if awaits_leader && self.was_stuck {
+            return false;
+        }
         if !self.is_throttled {
             return true;
         }
@@ -85,15 +133,43 @@ impl MemoryUsage {
         !awaits_leader && self.read_bytes < THROTTLE_BYTES
     }
 
-    pub(super) fn record_read(&mut self, bytes: usize) {
+    pub(super) fn record_read(&mut self, bytes: usize, now_ms: u64) {
+        self.progressed_at_ms = now_ms;
+        self.was_stuck = false;
         self.read_bytes += bytes as u64;
     }
 
-    /// When a throttled client may be read again.
+    /// When a throttled client may be read again, or a large tunnel must be checked for progress.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> Option<u64> {
-        let is_exhausted = self.read_bytes >= THROTTLE_BYTES && now_ms < self.interval_end_ms;
-        is_exhausted.then_some(self.interval_end_ms)
+        if self.read_bytes >= THROTTLE_BYTES && now_ms < self.interval_end_ms {
+            return Some(self.interval_end_ms);
+        }
+        (self.bytes > THROTTLE_BYTES)
+            .then(|| (now_ms + 1).next_multiple_of(STUCK_CHECK_INTERVAL_MS))
     }
+}
+
+/// `node_bytes` is the size of all tunnels of the node.
+fn are_relays_too_large(node: &Node, node_bytes: u64) -> bool {
+    let watermark = node.alarms.usage().memory_limit;
+    // A watermark of 0 is a way to block publishers.
+    watermark > 0
+        && node.alarms.is_memory_near_limit()
+        && node_bytes > watermark / WATERMARK_DIVISOR
+}
+
+fn end_stuck_tunnel(node: &Node, registration: &Registration, bytes: u64) -> End {
+    node.metrics
+        .closed_while_blocked
+        .fetch_add(1, Ordering::Relaxed);
+    if node.alarms.log_limiter.try_acquire(node.clock.uptime_ms()) {
+        log::warn(
+            "connection closed: memory is short, and this node cannot keep the input that its leader \
+             does not accept; none of that input was acknowledged",
+            &[("virtual_host", registration.vhost()), ("bytes", &bytes)],
+        );
+    }
+    End::Forced("not enough memory for the input of a blocked connection".to_owned())
 }
 
 #[cfg(test)]
@@ -101,6 +177,25 @@ mod tests {
     use super::*;
 
     const LIMIT: u64 = 100 << 20;
+
+    #[test]
+    fn only_a_large_tunnel_without_progress_is_stuck() {
+        const BYTES: u64 = 1 << 20;
+        let mut memory = MemoryUsage::default();
+        assert!(!memory.is_stuck(0, Forwarding::HasUnsentInput, 60_000));
+        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 60_000));
+        memory.update(BYTES, BYTES, LIMIT, false);
+        assert_eq!(memory.deadline_ms(60_000), Some(61_000));
+        assert!(!memory.is_stuck(BYTES, Forwarding::AwaitsLeader, 90_000));
+        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 91_000));
+        assert!(memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 92_000));
+        assert!(!memory.is_stuck(BYTES, Forwarding::Complete, 100_000));
+        assert!(memory.is_stuck(BYTES, Forwarding::Complete, 102_000));
+        assert!(!memory.allows_read(102_000, true));
+        memory.record_read(1, 102_000);
+        assert!(memory.allows_read(102_000, true));
+        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 103_000));
+    }
 
     #[test]
     fn large_holders_are_throttled_and_then_closed() {
@@ -113,7 +208,7 @@ mod tests {
         assert!(memory.update(9 << 20, LIMIT, LIMIT, false));
         assert!(!memory.allows_read(1000, true));
         assert!(memory.allows_read(1000, false));
-        memory.record_read(64 << 10);
+        memory.record_read(64 << 10, 1000);
         assert!(!memory.allows_read(1099, false));
         assert_eq!(memory.deadline_ms(1099), Some(1100));
         assert!(memory.allows_read(1100, false));
