@@ -92,6 +92,8 @@ pub(crate) struct QueueIndex {
     durable: bool,
     /// Delivered entries stay until they are settled, regardless of expiry and length limits.
     retains_delivered: bool,
+    /// The entries that insertions in the middle have added or decoded since [`Self::pack_decoded_entries`].
+    unpacked_count: u16,
     /// The newest entries of the queue, compactly encoded. If there are any, `tail` is empty.
     packed_tail: Packing,
     expiry: expiry::EarliestExpiry,
@@ -126,6 +128,7 @@ impl QueueIndex {
             page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
             retains_delivered: false,
+            unpacked_count: 0,
             pageable_mask: page_budget.message_pager().map_or(0, |_| u64::MAX),
             page_budget,
             head: VecDeque::new(),
@@ -442,6 +445,7 @@ impl QueueIndex {
             self.pages = VecDeque::new();
         }
         self.decoded_pages = None;
+        self.unpacked_count = 0;
         if self.packed_tail.capacity() > IDLE_TAIL_BYTES {
             self.packed_tail = Packing::default();
         }

@@ -9,6 +9,9 @@
 //! An oversized page is normally split in half. If the page grows at one position, it is split just
 //! after that position instead, so that continued growth there produces full pages.
 //!
+//! Thousands of queues can each have such decoded entries. Those therefore count toward the memory of
+//! messages, and are encoded when a queue's messages are evicted.
+//!
 //! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
 //! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
@@ -38,6 +41,11 @@ const BUFFER_ENTRIES_MIN: usize = 2;
 /// The number of entries at the front of a queue that may stay decoded, whatever the page size:
 /// enough for two disk read batches.
 pub(super) const HEAD_ENTRIES: usize = 512;
+
+/// About the most entries that the head and the decoded pages hold together.
+const UNPACKED_COUNT_MAX: u16 = 4096;
+/// The head keeps this many entries when the rest are encoded, and no shorter page is made.
+const PACKED_HEAD_ENTRIES: usize = 32;
 
 /// An index page that was decoded to insert entries. It may since have been removed or re-encoded.
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +94,7 @@ impl PageSplit {
 impl QueueIndex {
     #[cold]
     pub(super) fn insert_out_of_order(&mut self, loaded: LoadedItem) {
+        self.count_unpacked(1);
         let sequence = loaded.sequence();
         let is_in_head = |last: &LoadedItem| last.sequence() >= sequence;
         if self.head.back().is_some_and(is_in_head) {
@@ -100,9 +109,43 @@ impl QueueIndex {
             return;
         }
 
+        self.count_unpacked(self.packed_tail.len() as u64);
         self.decode_tail_entries();
         insert_sorted(&mut self.tail, loaded);
         if self.tail.len() >= self.entries_per_index_page() {
+            self.move_tail_to_index_pages();
+        }
+    }
+
+    fn count_unpacked(&mut self, count: u64) {
+        let count = u16::try_from(count).unwrap_or(u16::MAX);
+        self.unpacked_count = self
+            .unpacked_count
+            .saturating_add(count)
+            .min(UNPACKED_COUNT_MAX);
+    }
+
+    /// Estimates the memory that [`Self::pack_decoded_entries`] would free. A list has up to twice the
+    /// capacity that it needs.
+    #[inline]
+    pub(crate) fn unpacked_bytes(&self) -> u64 {
+        u64::from(self.unpacked_count) * 2 * size_of::<LoadedItem>() as u64
+    }
+
+    /// Encodes what insertions in the middle have left decoded.
+    pub(crate) fn pack_decoded_entries(&mut self) {
+        if std::mem::take(&mut self.unpacked_count) == 0 {
+            return;
+        }
+        let decoded_pages = self.decoded_pages.take().unwrap_or_default();
+        for decoded in &decoded_pages.pages {
+            self.reencode_page(decoded);
+        }
+        if self.head.len() >= 2 * PACKED_HEAD_ENTRIES {
+            self.encode_head_after(PACKED_HEAD_ENTRIES);
+            self.head.shrink_to_fit();
+        }
+        if self.tail.len() >= PACKED_HEAD_ENTRIES {
             self.move_tail_to_index_pages();
         }
     }
@@ -115,9 +158,17 @@ impl QueueIndex {
         if self.head.len() < split_threshold {
             return;
         }
+        self.encode_head_after(entries_to_keep);
+        self.head.shrink_to(split_threshold);
+    }
+
+    fn encode_head_after(&mut self, entries_to_keep: usize) {
         while self.head.len() > entries_to_keep {
-            let split_position =
-                entries_to_keep.max(self.head.len() - self.entries_per_index_page());
+            let page_start = self
+                .head
+                .len()
+                .saturating_sub(self.entries_per_index_page());
+            let split_position = entries_to_keep.max(page_start);
             let mut entries: Vec<LoadedItem> = self.head.split_off(split_position).into();
             // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
             for loaded in &mut entries {
@@ -127,7 +178,6 @@ impl QueueIndex {
                 self.pages.push_front(page);
             }
         }
-        self.head.shrink_to(split_threshold);
     }
 
     /// Returns the number of entries above which a page is split.
@@ -175,6 +225,8 @@ impl QueueIndex {
                 self.decoded_pages = Some(decoded_pages);
                 return;
             }
+            let decoded_count = page.count;
+            self.count_unpacked(decoded_count);
             self.reencode_least_recent_pages(&mut decoded_pages.pages);
         }
         // The page is borrowed again because re-encoding other pages needed the whole index.
@@ -254,10 +306,14 @@ impl QueueIndex {
         }
 
         for decoded in decoded_pages.drain(..excess_pages) {
-            if let Some(page_index) = find_decoded_page(&self.pages, decoded.last) {
-                // An empty edit rebuilds the page, which encodes it if possible.
-                self.edit_index_page(page_index, |_| {});
-            }
+            self.reencode_page(&decoded);
+        }
+    }
+
+    fn reencode_page(&mut self, decoded: &DecodedIndexPage) {
+        if let Some(page_index) = find_decoded_page(&self.pages, decoded.last) {
+            // An empty edit rebuilds the page, which encodes it if possible.
+            self.edit_index_page(page_index, |_| {});
         }
     }
 

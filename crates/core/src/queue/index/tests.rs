@@ -218,6 +218,7 @@ fn check_steps_against_model(
             }
             IndexOperation::Evict => {
                 index.evict_all_messages();
+                index.pack_decoded_entries();
                 prop_assert_eq!(index.evictable_bytes(), 0);
             }
             IndexOperation::Fetch(messages, succeeds) => {
@@ -508,4 +509,23 @@ fn an_idle_queue_frees_its_memory() {
     assert_eq!(index.evictable_bytes(), 0);
     assert!(index.head.capacity() <= IDLE_CAPACITY);
     assert_eq!(index.pages.capacity() + index.tail.capacity(), 0);
+}
+
+#[test]
+fn the_entries_of_a_priority_queue_can_be_packed_and_keep_their_order() {
+    let page_budget = IndexMemoryBudget::new(None, u64::MAX);
+    let mut index = QueueIndex::new(256, true, page_budget);
+    let mut model: Vec<u64> = (0..1800).map(|at| (at % 10) << 40 | at << 10).collect();
+    for (at, sequence) in (1..).zip(&model) {
+        let mut item = test_item(*sequence, 100, None, true);
+        item.origin.index = at;
+        index.insert(item, None, 0);
+    }
+    assert!(index.unpacked_bytes() > index.memory_bytes() / 2);
+    index.pack_decoded_entries();
+    index.check_invariants();
+    assert_eq!(index.unpacked_bytes(), 0);
+    assert!(index.memory_bytes() < 1800 * 16, "{}", index.memory_bytes());
+    model.sort_unstable();
+    assert!(index.ready_items().map(|item| item.sequence.0).eq(model));
 }

@@ -248,6 +248,7 @@ impl Queues {
                     self.content_memory
                         .page_out_messages(next, queue, keeps_next_message);
                 }
+                queue.index.pack_decoded_entries();
                 let bytes = queue.memory.measure_bytes(&queue.index);
                 self.content_memory
                     .record_eviction(next, &mut queue.memory, bytes);
