@@ -585,3 +585,26 @@ fn a_consumer_that_acknowledges_in_batches_is_throttled_only_at_first() {
     feed(&mut world, "q", 110);
     assert!(world.shard.take_growth_bytes() > 0);
 }
+
+#[test]
+fn a_surveyed_block_outlasts_sums_that_omit_its_shard() {
+    let mut world = world_with(&["large", "small"], Pressure::default());
+    feed(&mut world, "large", 150);
+    feed(&mut world, "small", 30);
+    world.shard.set_pressure(LOW_DISK);
+    for (queue, _) in world.shard.survey_backlogs(0, Survey::Abandoned).unwrap() {
+        world.shard.block_backlog(queue, Survey::Abandoned);
+    }
+    assert_eq!(blocked(&mut world).len(), 2);
+    let mut count_blocks_without_sums = || {
+        let mut review = BacklogReview::default();
+        let known = Weights::default();
+        while world
+            .shard
+            .review_backlogs(&mut review, &known, &mut Weights::default())
+        {}
+        review.blocked_count
+    };
+    let counts = [(); 4].map(|()| count_blocks_without_sums());
+    assert_eq!(counts, [2, 2, 1, 1], "one exceeds the headroom by itself");
+}

@@ -37,6 +37,7 @@ const BYTES_PER_RATE_HALVING: u64 = 2 << 20;
 const RATE_HALVINGS_MAX: u64 = 8;
 /// With less headroom, dead letters could use up the space before a review sees it.
 const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
+const HALVED_REVIEWS_MIN: u8 = 3;
 const EXHAUSTED_ROUTES_MAX: usize = 64;
 const NEW_QUEUES_MIN: u64 = 100;
 
@@ -114,6 +115,8 @@ pub(super) struct Block {
     pub(super) was_at_limit: bool,
     /// The largest [`Weights::joint_bytes`] during the block.
     joint_bytes_max: u64,
+    /// The number of reviews in a row at which that sum was below half of its peak.
+    halved_review_count: u8,
     /// The stage of the resource at the block's first review.
     pub(super) first_stage: Option<Stage>,
     pub(super) meter: WorkMeter,
@@ -125,7 +128,13 @@ impl Block {
     pub(super) fn has_sum_halved(&mut self, known: &Weights) -> bool {
         let bytes = known.joint_bytes(self.resource);
         self.joint_bytes_max = self.joint_bytes_max.max(bytes);
-        bytes < self.joint_bytes_max / 2
+        // A shard that has just started is missing from the node's first sums.
+        self.halved_review_count = if bytes < self.joint_bytes_max / 2 {
+            self.halved_review_count.saturating_add(1)
+        } else {
+            0
+        };
+        self.halved_review_count >= HALVED_REVIEWS_MIN
     }
 
     /// Whether the space is very short, or a third of it has gone since the block began. Moving messages
@@ -231,6 +240,7 @@ impl TrackedBacklog {
                 reviewed_bytes: self.growth.bytes(resource),
                 was_at_limit: self.growth.is_at_limit,
                 joint_bytes_max: 0,
+                halved_review_count: 0,
                 first_stage: None,
                 meter: WorkMeter::default(),
                 credit: StallCredit::default(),

@@ -1,8 +1,8 @@
 //! Blocks for disk space that a backlog's messages do not show: the documents of a collection, and
 //! the transactions that a queue keeps (ADR 0022).
 //!
-//! A survey cannot find such a backlog, and overlooks an abandoned one beside much larger ones, so the
-//! node stores both kinds. Otherwise each restart and each change of leader would give them another
+//! A survey cannot find such a backlog, and overlooks a large one that has a consumer or much larger
+//! neighbours, so the node stores both kinds. Otherwise each restart and each change of leader would give them another
 //! share of the remaining space.
 
 use menzil_model::QueueId;
@@ -24,7 +24,7 @@ pub struct IndirectCause {
     /// The number of its messages.
     pub message_count: u64,
     /// The size of its documents, or of the other messages in its transactions. It is 0 for
-    /// another abandoned backlog.
+    /// any other backlog.
     pub bytes: u64,
     /// Whether retention had begun to delete its documents.
     pub was_trimmed: bool,
@@ -41,13 +41,11 @@ impl IndirectCause {
             return None;
         }
         let measurement = Measurement::of(queues, queue);
-        let is_abandoned = measurement.disk_bytes > IGNORED_GROWTH_BYTES
-            && !measurement.is_consumed()
-            && !tracked.growth.is_drained;
+        let is_large = measurement.disk_bytes > IGNORED_GROWTH_BYTES;
         let bytes = match (&tracked.collection, &tracked.pinned) {
             (Some(share), _) => share.document_bytes(),
             (None, Some(pinned)) => pinned.bytes(),
-            (None, None) if is_abandoned && !queue.is_backlog() => 0,
+            (None, None) if is_large && !queue.is_backlog() => 0,
             (None, None) => return None,
         };
         Some(Self {

@@ -302,8 +302,11 @@ impl Shard {
             None => false,
             Some(block) if *blocks.pressure.get(block.resource) == Stage::Normal => false,
             Some(block) if block.cause == id => {
-                let has_sum_halved =
-                    tracked.was_blocked_jointly && block.has_sum_halved(&blocks.known);
+                // The sum also falls when another virtual host moves away, which frees no space.
+                let own_bytes = tracked.growth.own_bytes(block.resource);
+                let has_sum_halved = tracked.was_blocked_jointly
+                    && block.has_sum_halved(&blocks.known)
+                    && !blocks.pressure.get(block.resource).blocks_weight(own_bytes);
                 !tracked.growth.try_resume(block) && !has_sum_halved
             }
             Some(_) => feeds_blocked_backlog,
@@ -434,7 +437,7 @@ impl Shard {
             && review.indirect_causes.len() < 2 * INDIRECT_CAUSES_MAX
             && let Some(cause) =
                 tracked.and_then(|own| IndirectCause::of(&self.queues.by_id, id, own))
-            // Abandoned backlogs leave room for the other kinds, which no survey finds.
+            // Large backlogs leave room for the other kinds, which no survey finds.
             && (cause.bytes > 0 || review.indirect_causes.len() < INDIRECT_CAUSES_MAX)
         {
             review.indirect_causes.push(cause);

@@ -153,6 +153,10 @@ fn find_backlog_update(node: &Node, shard: &ShardDriver) -> Option<Update<Vec<St
         return None;
     }
     let causes = shard.block_report().indirect_causes;
+    // A shard that is being moved can seem to have no blocks.
+    if shard.is_deleted() || shard.commit_progress.has_ended() {
+        return None;
+    }
     let stored_queues = stored.into_iter().flatten().map(|block| block.queue);
     if stored_queues.eq(causes.iter().map(|cause| cause.queue.0)) {
         return None;
