@@ -93,18 +93,15 @@ impl Sources {
 
         // The cluster name is an input of parsing, so a new name invalidates all earlier results.
         let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
-        let changed = match &old {
-            Some(old) => {
-                let mut keys = catalog.parameters.all_changed_since(&old.parameters);
-                keys.extend(catalog.links.all_changed_since(&old.links));
-                keys.sort_unstable();
-                keys.dedup();
-                keys
-            }
-            None => {
-                self.shovels.clear();
-                catalog.parameters.iter().map(|(key, _)| key).collect()
-            }
+        let changed = if let Some(old) = &old {
+            let mut keys = catalog.parameters.all_changed_since(&old.parameters);
+            keys.extend(catalog.links.all_changed_since(&old.links));
+            keys.sort_unstable();
+            keys.dedup();
+            keys
+        } else {
+            self.shovels.clear();
+            catalog.parameters.iter().map(|(key, _)| key).collect()
         };
         let mut have_upstreams_changed = old.is_none();
         for key @ [_, component, _] in changed {

@@ -165,6 +165,10 @@ fn advice(reason: Reason, setting: &str) -> String {
         Reason::DeadLetterRefused | Reason::DeadLetterBacklog => {
             "Consume or replay the messages of the dead-letter queue, so that it has room."
         }
+        Reason::DeadLetterDeleted => {
+            "If they are needed, keep room for them in the dead-letter queue, and use a queue that \
+             is neither exclusive nor auto-delete."
+        }
         Reason::IngestBacklog => {
             "Check the sink with `menzil documents list`, or raise the rule's `backlog_max`."
         }

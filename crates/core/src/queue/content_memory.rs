@@ -72,7 +72,7 @@ impl QueueMemory {
     pub(crate) fn measure_bytes(&mut self, index: &QueueIndex) -> u64 {
         let pageable = index.pageable_bytes();
         self.unpageable_bytes = self.unpageable_bytes.min(pageable);
-        index.evictable_bytes() + pageable - self.unpageable_bytes
+        index.evictable_bytes() + index.unpacked_bytes() + pageable - self.unpageable_bytes
     }
 }
 

@@ -106,6 +106,16 @@ impl PendingDeadLetters {
         self.untried.len() + self.refused.len()
     }
 
+    /// Returns the insertion number that the next entry will get.
+    pub(crate) fn end_number(&self) -> u64 {
+        self.first_untried_number + self.untried.len() as u64
+    }
+
+    /// Whether an entry with a lower insertion number waits only for its first attempt.
+    pub(crate) fn can_try_any_before(&self, number: u64) -> bool {
+        self.first_untried_number < number && !self.untried.is_empty() && !self.wait_lists.is_full()
+    }
+
     pub(crate) fn push(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         self.push_untried(sequence, reason);
         self.unjournaled_count += 1;

@@ -89,14 +89,21 @@ impl Queue {
         Some(arrived_at.saturating_add(retained.retention.age_max?))
     }
 
-    /// Returns when `x-expires` deletes the queue, or `None` while it is in use or paused.
+    /// Returns when `x-expires` deletes the queue, or `None` while it is in use or paused, or still has to
+    /// dead-letter messages.
     #[inline]
     pub(crate) fn queue_expiry(&self) -> Option<u64> {
         let period = self.settings.expires?;
         let is_unused = self.consumers.has_no_consumers()
             && self.role.shared_subscription_filter().is_none()
             && !self.is_paused();
-        is_unused.then(|| self.unused_since + period)
+        let expires_at = self.unused_since + period;
+        let has_dead_letters = || {
+            self.pending_dead_letters.is_some()
+                || (self.has_dead_letter_exchange()
+                    && self.next_expiry().is_some_and(|at| at < expires_at))
+        };
+        (is_unused && !has_dead_letters()).then_some(expires_at)
     }
 
     /// Returns when the queue's next timer is due.

@@ -9,6 +9,7 @@
 //! An *entry* is a message's place in a queue. *Admission* is the check of which target queues
 //! accept a message, and a *viewer* is a subscription of the HTTP API that gets copies of messages.
 
+mod deletion;
 mod delivery;
 mod pending;
 mod state;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use menzil_model::fact::{Chunks, Ranges};
 use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
+use smallvec::SmallVec;
 
 use super::operator::reroute::republished_properties;
 use super::publish::route::{Router, has_atomic_routing};
@@ -72,6 +74,8 @@ struct WaitRules {
     waits_for_capacity: bool,
     /// Whether the dead letter waits if a blocked target queue has grown too much.
     waits_for_block: bool,
+    /// Whether it does so only as a last resort, because its queue can delete itself.
+    is_temporary: bool,
 }
 
 impl WaitRules {
@@ -90,7 +94,8 @@ impl WaitRules {
                 .as_ref()
                 .is_some_and(|pending| !pending.is_missing_from_journal(attempt));
         Self {
-            waits_for_block: (may_wait || !retries_refusals) && !is_temporary(queue),
+            waits_for_block: may_wait || !retries_refusals,
+            is_temporary: is_temporary(queue),
             waits_for_route: (may_wait && is_at_least_once) || has_lost_exchange,
             waits_for_capacity: may_wait && retries_refusals,
         }
@@ -119,10 +124,7 @@ impl WaitRules {
 
 /// Whether a queue can delete itself, and would take its waiting dead letters with it.
 pub(super) fn is_temporary(queue: &Queue) -> bool {
-    queue.settings.expires.is_some()
-        || queue.definition.auto_delete
-        || queue.definition.exclusive
-        || !queue.definition.durable
+    queue.definition.auto_delete || queue.definition.exclusive || !queue.definition.durable
 }
 
 /// Builds the fact that removes a dead letter's entry from its source queue.
@@ -269,22 +271,23 @@ impl Shard {
 
         // To preserve order, a dead letter waits behind earlier ones that the same targets have
         // refused.
+        let recipients: SmallVec<[QueueId; 4]> = publish.recipients().collect();
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
             && rules.keeps_order()
         {
             let routes_to = |target: &QueueId| self.topology.generation_of_routes_to(*target);
-            let routes_generation = publish.targets.iter().map(routes_to).max();
+            let routes_generation = recipients.iter().map(routes_to).max();
             if pending_letters.may_overtake(attempt, routes_generation.unwrap_or_default()) {
                 pending_letters.retry_all(self.topology.generation());
                 return DeadLetterResult::Preceded;
             }
-            let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
+            let blocking = pending_letters.blocking_target_queues(attempt, &recipients);
             if !blocking.is_empty() {
                 return DeadLetterResult::Refused(blocking);
             }
         }
         if rules.waits_for_block && self.monitoring.has_blocks() {
-            let blocked = self.blocked_targets(id, reason, &publish.targets);
+            let blocked = self.blocked_targets(id, reason, &publish, rules.is_temporary);
             if let Some(&target) = blocked.first() {
                 self.record_waiting_dead_letter(id, target);
                 return DeadLetterResult::Refused(blocked);
@@ -294,12 +297,13 @@ impl Shard {
         let begins_round = reason == DeadLetterReason::Rejected
             && publish.message.total_bytes() > message.total_bytes();
         if rules.waits_for_block
+            && !rules.is_temporary
             && begins_round
             && let Some(loop_bytes) = self.measure_outgrowing_loop(id, &publish.targets)
             && let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
             && !pending_letters.loop_limit.try_pass(loop_bytes, cx.now)
         {
-            return DeadLetterResult::DiskFull(publish.targets.to_vec());
+            return DeadLetterResult::DiskFull(publish.targets.clone());
         }
 
         let mut pending = PendingEntries::default();
@@ -322,20 +326,30 @@ impl Shard {
         &self,
         source: QueueId,
         reason: DeadLetterReason,
-        targets: &[QueueId],
+        publish: &RoutedPublish,
+        is_temporary: bool,
     ) -> Vec<QueueId> {
-        let is_copied = targets.len() > 1;
+        let bytes = publish.message.total_bytes();
+        let is_copied = publish.targets.len() > 1;
         let holds_back = |target| match reason {
             DeadLetterReason::MaxLength => self.holds_back_overflow(source, target),
             DeadLetterReason::Expired
             | DeadLetterReason::Rejected
             | DeadLetterReason::DeliveryLimit => self.holds_back_forwarded(target),
         };
-        let mut blocked = targets.to_vec();
-        blocked.retain(|target| {
-            *target != source
-                && (holds_back(*target) || (is_copied && self.quota_holds_back_copies(*target)))
+        let mut blocked = publish.targets.clone();
+        blocked.retain(|&target| {
+            if is_temporary {
+                target != source && holds_back(target) && self.has_highest_excess(target, bytes)
+            } else {
+                target != source
+                    && (holds_back(target) || (is_copied && self.quota_holds_back_copies(target)))
+            }
         });
+        if reason != DeadLetterReason::MaxLength {
+            let subscribers = publish.recipients().skip(publish.targets.len());
+            blocked.extend(subscribers.filter(|id| self.has_highest_excess(*id, bytes)));
+        }
         blocked
     }
 

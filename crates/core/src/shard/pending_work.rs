@@ -112,6 +112,7 @@ impl Shard {
 
         let has_moved = self.move_dead_letters(cx, id, slot);
         self.queues.journal_blocked_dead_letters(id, slot);
+        self.finish_deferred_deletion(cx, id);
         if has_moved {
             self.resume_blocked_basic_gets(cx, id);
             self.queues.schedule_queue_at_slot(id, slot);

@@ -1,7 +1,7 @@
 //! Dead letters that wait for their target queue survive restarts and are never redelivered from
 //! their source queue.
 
-use menzil_core::{DeadLetterWait, Rejection, Request, ShardSettings};
+use menzil_core::{Command, DeadLetterWait, QueueDeclare, Rejection, Request, ShardSettings};
 use menzil_model::fact::Content;
 use menzil_model::{DeliveryTag, Fact, Value};
 
@@ -311,6 +311,86 @@ fn dead_letters_slow_down_while_the_journal_is_behind() {
     world.log.is_behind = false;
     world.tick_until_still();
     assert_eq!(world.ready("dead"), 10);
+}
+
+#[test]
+fn a_queue_expires_only_after_its_expired_messages_have_left() {
+    let mut world = World::new();
+    world.checks_each = false;
+    world.declare("dead");
+    let ttl = ("x-message-ttl", Value::I32(10));
+    world.declare_dead_lettering("delay", "dead", &[ttl, ("x-expires", Value::I32(20))]);
+    world.fill("", "delay", &vec![String::new(); 2000]);
+    world.log.full = true;
+    world.tick(5000);
+    assert!(world.shard.view_queue(b"delay").is_some());
+    world.log.full = false;
+    world.tick(5000);
+    world.tick_until_still();
+    assert_eq!(world.ready("dead"), 2000);
+    assert!(world.shard.view_queue(b"delay").is_none());
+}
+
+/// Rejects 1,000 messages of a queue that deletes itself, and closes the connection before any read ends.
+fn reject_and_disconnect(world: &mut World, exclusive: bool) {
+    let declare = QueueDeclare {
+        queue: crate::support::name("work"),
+        passive: false,
+        durable: true,
+        exclusive,
+        auto_delete: !exclusive,
+        nowait: false,
+        arguments: arguments(&[
+            ("x-dead-letter-exchange", Value::LongString(b"")),
+            ("x-dead-letter-routing-key", Value::LongString(b"dead")),
+            REFUSES,
+        ]),
+        entropy: 0,
+    };
+    let channel = key(2, 1);
+    world.connect(2);
+    world.open(channel);
+    world.request(channel, Request::QueueDeclare(declare));
+    world.fill("", "work", &vec![String::new(); 1000]);
+    world.consume(channel, "work", "worker");
+    let request = Request::Reject {
+        delivery_tag: DeliveryTag(1000),
+        multiple: true,
+        requeue: false,
+        method: Rejection::Nack,
+    };
+    let mut effects = Vec::new();
+    for command in [
+        Command::Request { channel, request },
+        Command::ConnectionClosed {
+            connection: channel.connection,
+        },
+    ] {
+        world
+            .shard
+            .execute(world.now, command, &mut world.log, &mut effects);
+    }
+    world.answered(effects);
+    world.tick_until_still();
+    assert!(world.shard.view_queue(b"work").is_none());
+}
+
+#[test]
+fn a_queue_that_deletes_itself_first_moves_its_dead_letters_or_counts_them() {
+    for exclusive in [false, true] {
+        let mut world = World::with(ShardSettings {
+            credit_bytes: 1 << 30,
+            ..ShardSettings::default()
+        });
+        world.checks_each = false;
+        let length = ("x-max-length", Value::I32(1600));
+        world.declare_with("dead", true, arguments(&[length, REFUSES]));
+        reject_and_disconnect(&mut world, exclusive);
+        assert_eq!(world.ready("dead"), 1000);
+        reject_and_disconnect(&mut world, exclusive);
+        assert_eq!(world.ready("dead"), 1600);
+        assert_eq!(world.shard.counters().dead_letters_dropped, 400);
+    }
 }
 
 #[test]

@@ -55,6 +55,8 @@ pub(crate) struct DeadLetterState {
     next_nack_id: u64,
     /// The source queues that wait for room in a target queue.
     blocked_sources: Vec<BlockedSourceQueue>,
+    /// The queues whose deletion waits for their dead letters, each with the insertion number after those.
+    pub(super) ending_queues: BTreeMap<QueueId, u64>,
 }
 
 /// A source queue that still holds a dead letter because a target queue refused it.

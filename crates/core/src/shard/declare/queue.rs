@@ -234,8 +234,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Deletes a queue and cancels its consumers.
+    /// Like [`Self::delete_queue_now`], but first moves the queue's dead letters.
     pub(crate) fn delete_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        if !self.try_defer_deletion(id) {
+            self.delete_queue_now(cx, id);
+        }
+    }
+
+    /// Deletes a queue and cancels its consumers.
+    pub(crate) fn delete_queue_now(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let cancelled = self.remove_queue(cx, id);
         send_cancel_notifications(cx, self.topology_index, cancelled);
     }
@@ -243,6 +250,7 @@ impl Shard {
     /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
     /// leaves without bindings. Returns the consumers that are to get a `basic.cancel`.
     fn remove_queue(&mut self, cx: &mut Context<'_>, id: QueueId) -> Vec<Consumer> {
+        self.discard_dead_letters(id);
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Vec::new();
         };

@@ -88,6 +88,8 @@ pub enum DiscardReason {
     /// Matching a message against a Redis client's glob patterns would have exceeded the client's
     /// share of CPU time.
     PatternWork,
+    /// A queue was deleted while its dead letters waited.
+    DeadLetterDeleted,
 }
 
 impl DiscardReason {
@@ -145,6 +147,10 @@ impl DiscardReason {
             Self::DeadLetterBacklog => (
                 "too many refused messages wait to be dead-lettered",
                 Some("x-overflow"),
+            ),
+            Self::DeadLetterDeleted => (
+                "their queue was deleted while they waited to be dead-lettered",
+                None,
             ),
             Self::DelayedUnroutable => ("no queue was bound for them when their delay ended", None),
             Self::ReplyBacklog => ("the consumer of direct replies does not read them", None),

@@ -371,6 +371,18 @@ impl Shard {
                 .is_some_and(|excess| excess.exemption() == Exemption::Nobody)
     }
 
+    /// Whether a message of `bytes` meets a block for lack of space in this queue, which nobody may pass.
+    pub(crate) fn has_highest_excess(&self, id: QueueId, bytes: u64) -> bool {
+        let blocks = &self.monitoring.blocks;
+        let backlog = blocks.backlog_of(&self.queues.by_id, id, bytes);
+        blocks
+            .block_of(backlog)
+            .is_some_and(|block| block.is_losing_space(blocks.pressure))
+            && blocks
+                .own_excess(backlog)
+                .is_some_and(|excess| excess.exemption() == Exemption::Nobody)
+    }
+
     /// Returns the size of a retry loop through these queues, if the `x-death` headers of the messages in
     /// `source` could use up the remaining disk space.
     pub(crate) fn measure_outgrowing_loop(
@@ -436,7 +448,7 @@ impl Shard {
                 .is_some_and(|queue| queue.pending_dead_letters.is_some())
     }
 
-    /// The dead letters of a temporary queue cannot wait, so a retry loop must stop in front of it.
+    /// The dead letters of a temporary queue wait only as a last resort, so a retry loop must stop in front of it.
     fn passes_dead_letters_to_full_backlog(&self, id: QueueId) -> bool {
         let block = self.monitoring.blocks.block_of(BacklogId::Queue(id));
         matches!(block.map(|own| own.cause), Some(BacklogId::Queue(cause)) if self.has_used_up_excess(cause))

@@ -337,14 +337,16 @@ fn waiting_dead_letters_survive_the_removal_of_their_policy() {
 }
 
 #[test]
-fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
-    for can_expire in [false, true] {
+fn dead_letters_wait_in_order_and_those_of_a_transient_queue_at_the_highest_excess() {
+    for (is_durable, passed) in [(true, 40..60), (false, 60..130)] {
         let mut world = world_with(&["dead"], Pressure::default());
-        let mut limits = vec![("x-message-ttl", Value::I32(1000))];
-        if can_expire {
-            limits.push(("x-expires", Value::I32(600_000)));
-        }
-        world.declare_dead_lettering("source", "dead", &limits);
+        let settings = arguments(&[
+            ("x-message-ttl", Value::I32(1000)),
+            ("x-expires", Value::I32(5000)),
+            ("x-dead-letter-exchange", Value::LongString(b"")),
+            ("x-dead-letter-routing-key", Value::LongString(b"dead")),
+        ]);
+        world.declare_with("source", is_durable, settings);
         let bodies: Vec<_> = (0..200)
             .map(|number| format!("{number:4}").repeat(16 * KIB))
             .collect();
@@ -360,7 +362,7 @@ fn dead_letters_wait_in_order_unless_their_queue_can_expire() {
             world.drain("dead")
         };
         let mut received = settle(&mut world);
-        assert_eq!(received.len() < 100, !can_expire, "{}", received.len());
+        assert!(passed.contains(&received.len()), "{}", received.len());
         world.shard.set_pressure(Pressure::default());
         received.extend(settle(&mut world));
         assert!(received == bodies, "{} dead letters", received.len());
@@ -465,11 +467,10 @@ fn the_dead_letters_of_a_new_length_limit_wait_in_order() {
 }
 
 /// Rejects one message again and again, which leaves a copy in `audit` each time. Returns the number of copies.
-fn run_retry_loop(world: &mut World, work_arguments: &[(&str, Value<'_>)]) -> usize {
+fn run_retry_loop(world: &mut World, is_work_durable: bool) -> usize {
     world.declare_exchange("dlx", "fanout", Table::empty());
-    let mut settings = vec![("x-dead-letter-exchange", Value::LongString(b"dlx"))];
-    settings.extend_from_slice(work_arguments);
-    world.declare_with("work", true, arguments(&settings));
+    let settings = [("x-dead-letter-exchange", Value::LongString(b"dlx"))];
+    world.declare_with("work", is_work_durable, arguments(&settings));
     world.declare_dead_lettering("wait", "work", &[("x-message-ttl", Value::I32(50))]);
     for queue in ["audit", "wait"] {
         world.bind(queue, "dlx", "");
@@ -495,9 +496,9 @@ fn run_retry_loop(world: &mut World, work_arguments: &[(&str, Value<'_>)]) -> us
 }
 
 #[test]
-fn a_retry_loop_stops_in_front_of_a_queue_that_can_expire() {
+fn a_retry_loop_stops_in_front_of_a_transient_queue() {
     let mut world = world_with(&["audit"], LOW_DISK);
-    let count = run_retry_loop(&mut world, &[("x-expires", Value::I32(3_600_000))]);
+    let count = run_retry_loop(&mut world, false);
     assert!((5..20).contains(&count), "{count}");
     review(&mut world);
     assert_eq!(world.tick(1000).len(), 1, "the loop continues");
@@ -507,7 +508,7 @@ fn a_retry_loop_stops_in_front_of_a_queue_that_can_expire() {
 fn a_retry_loop_stops_at_the_excess_of_a_quota() {
     let mut world = world_with(&["audit"], Pressure::default());
     world.shard.set_quota(Some(1 << 20));
-    let count = run_retry_loop(&mut world, &[]);
+    let count = run_retry_loop(&mut world, true);
     assert!((90..110).contains(&count), "{count}");
     review(&mut world);
     let delivery_count: usize = (0..3).map(|_| world.tick(1000).len()).sum();

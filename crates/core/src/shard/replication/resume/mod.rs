@@ -61,6 +61,7 @@ use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
 pub(crate) use progress::ProgressTracker;
+pub(crate) use promotion::PENDING_OWNER;
 pub(crate) use retained::{RetainedStart, RetainedState};
 pub(crate) use table::TableSnapshot;
 

@@ -17,8 +17,8 @@ use crate::api::resume::{ClientId, Progress};
 use crate::api::{Context, Effects, Log};
 use crate::shard::Shard;
 
-/// The owner of a pending client's exclusive queues. No connection has this id.
-const PENDING_OWNER: ConnectionId = ConnectionId(0);
+/// The owner of an exclusive queue whose client is pending or gone. No connection has this id.
+pub(crate) const PENDING_OWNER: ConnectionId = ConnectionId(0);
 
 /// The journal index of a fact that is applied without being written.
 const UNWRITTEN_INDEX: u64 = 0;
