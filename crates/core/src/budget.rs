@@ -17,6 +17,8 @@ const STEPS_MAX: u64 = 8 * BUDGET_STEPS;
 /// A message with at most this many recipients costs no steps, so that its batch is not cut short.
 const FREE_RECIPIENTS_MAX: usize = 1000;
 const RECIPIENT_STEPS: u64 = 64;
+/// The cost of measuring a recipient's backlog near a limit.
+const MEASUREMENT_STEPS: u64 = 512;
 
 /// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.
 #[derive(Debug, Default)]
@@ -36,6 +38,13 @@ impl CpuBudget {
             let steps_max = END_BATCH_STEPS.saturating_sub(self.spent);
             self.spend(steps_max.min(count as u64 * RECIPIENT_STEPS));
         }
+    }
+
+    /// Counts the measurements of a publish near a limit. The reviews that block a flood need the lock
+    /// between its batches.
+    pub(crate) fn spend_on_measurements(&mut self, count: usize) {
+        let steps_max = END_BATCH_STEPS.saturating_sub(self.spent);
+        self.spend(steps_max.min(count as u64 * MEASUREMENT_STEPS));
     }
 
     /// Whether the CPU budget is used up, so that work that can wait must be postponed.

@@ -93,6 +93,8 @@ pub struct Journal<D: Disk> {
     /// The bytes by which callers have raised the expected checkpoint size since the last estimate,
     /// through `admit_checkpoint_bytes` and `grow_checkpoint_reserve`.
     pub(crate) checkpoint_added_bytes: AtomicU64,
+    /// The queue entries that broadcasts have added since the last estimate.
+    pub(crate) broadcast_entry_count: AtomicU64,
     /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
     /// such files were allocated.
     pub(crate) checkpoint_reserved_bytes: AtomicU64,

@@ -210,6 +210,12 @@ impl Monitoring {
         self.unroutable.remove_exchange(id);
     }
 
+    /// Whether the recipients of each publish are measured.
+    #[inline]
+    pub(crate) fn measures_growth(&self) -> bool {
+        self.is_near_watermark
+    }
+
     /// Whether publishing into any backlog is blocked. If so, every publish is observed.
     #[inline]
     pub(crate) fn has_blocks(&self) -> bool {

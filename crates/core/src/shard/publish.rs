@@ -414,6 +414,9 @@ impl Shard {
 
         let entries = &admission.entries;
         self.budget.spend_on_recipients(entries.len());
+        if self.monitoring.measures_growth() {
+            self.budget.spend_on_measurements(entries.len());
+        }
         for entry in entries {
             self.queues.schedule_queue_of_new_entry(cx.now, entry);
         }

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::disk::Disk;
+use crate::format::names::CHECKPOINT_RESERVES;
 use crate::journal::Journal;
 
 impl<D: Disk> Journal<D> {
@@ -20,9 +21,32 @@ impl<D: Disk> Journal<D> {
         let bytes = bytes.max(previous_bytes.min(1));
         self.checkpoint_estimate.store(bytes, Ordering::Relaxed);
         self.checkpoint_added_bytes.store(0, Ordering::Relaxed);
+        self.broadcast_entry_count.store(0, Ordering::Relaxed);
         if bytes > previous_bytes {
             self.schedule_reserve_file_check();
         }
+    }
+
+    /// Counts a record that adds an entry to each of `queue_count` queues. Broadcasts can add millions of
+    /// entries between two estimates.
+    #[doc(hidden)]
+    #[inline]
+    pub fn count_broadcast(&self, queue_count: u32) {
+        if queue_count >= BROADCAST_QUEUES_MIN {
+            self.broadcast_entry_count
+                .fetch_add(queue_count.into(), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns about how much disk space the next checkpoints and their reserves will still take.
+    #[doc(hidden)]
+    pub fn upcoming_checkpoint_bytes(&self) -> u64 {
+        let estimate = self.checkpoint_estimate.load(Ordering::Relaxed)
+            + self.broadcast_entry_count.load(Ordering::Relaxed) * BROADCAST_ENTRY_BYTES;
+        let reserved_bytes = self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
+        let missing_bytes = (estimate + estimate / 2).saturating_sub(reserved_bytes);
+        // Two checkpoints are written before the present one is removed.
+        2 * estimate + CHECKPOINT_RESERVES.len() as u64 * missing_bytes
     }
 
     /// Returns the size of the next checkpoints including the margin, or 0 if the caller has given
@@ -52,3 +76,7 @@ const CHECKPOINT_RECORD_BYTES: u64 = 4;
 const MARGIN_DIVISOR: u64 = 4;
 /// The minimum average record size assumed. Few records are shorter.
 const AVERAGE_RECORD_BYTES_MIN: u64 = 128;
+/// The number of queues from which a message counts as a broadcast.
+const BROADCAST_QUEUES_MIN: u32 = 32;
+/// The size of an entry in a checkpoint if its size and its expiry time are irregular.
+const BROADCAST_ENTRY_BYTES: u64 = 8;

@@ -141,6 +141,7 @@ impl<D: Disk> Journal<D> {
             records_at_estimate: AtomicU64::new(0),
             checkpoint_estimate: AtomicU64::new(0),
             checkpoint_added_bytes: AtomicU64::new(0),
+            broadcast_entry_count: AtomicU64::new(0),
             checkpoint_reserved_bytes: AtomicU64::new(0),
             bytes_at_resume_point: AtomicU64::new(0),
             failure: OnceLock::new(),

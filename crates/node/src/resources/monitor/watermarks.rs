@@ -146,6 +146,7 @@ fn disk_stage(node: &Node, free_bytes: Option<u64>, limit: u64, previous: Stage)
         Some(free_bytes) if limit > 0 => {
             let headroom_bytes = free_bytes
                 .saturating_sub(limit)
+                .saturating_sub(node.journal.upcoming_checkpoint_bytes())
                 .saturating_sub(arriving_bytes(node));
             disk_margins(node, limit).stage(headroom_bytes, previous)
         }

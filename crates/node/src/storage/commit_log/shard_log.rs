@@ -181,6 +181,7 @@ const MESSAGE_SHARE_DIVISOR: u64 = 8;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
+        self.journal.count_broadcast(references);
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
         self.awaited_index = match self.target() {
             // A record with references holds a message. Its commit may be delayed until some output
@@ -195,6 +196,7 @@ impl Log for ShardLog<'_> {
     }
 
     fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
+        self.journal.count_broadcast(references);
         let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
         self.awaited_index = match self.target() {
             Target::Journal(batch) => batch.append_deferred(Class::Message, references, encode),
