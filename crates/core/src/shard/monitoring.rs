@@ -29,6 +29,7 @@ mod pinned;
 mod pressure;
 mod progress;
 mod quota;
+mod reroute;
 mod review;
 mod sample;
 mod share;

@@ -20,6 +20,7 @@ use super::offline::{Members, OfflineSessions, TRACKED_SESSIONS_MAX};
 use super::pinned::Pinned;
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::Quota;
+use super::reroute::RouteWatch;
 use super::sharing::Recipients;
 use super::stall::StallCredit;
 use super::unlimited::GracePeriod;
@@ -63,6 +64,7 @@ pub(super) struct Blocks {
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
     pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
+    pub(super) route_watch: RouteWatch,
     /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
     /// The sessions of the connected bridges that forward messages of QoS 1 or 2.
@@ -124,6 +126,19 @@ pub(super) struct Block {
 }
 
 impl Block {
+    /// Returns the block for a queue whose dead letters go to `target`, which has this block.
+    pub(super) fn for_source_of(&self, target: BacklogId) -> Self {
+        Self {
+            reason: BlockReason::clone(&self.reason),
+            full_reason: BlockReason::clone(&self.full_reason),
+            is_remote_source: self.cause != target,
+            first_stage: None,
+            meter: WorkMeter::default(),
+            credit: StallCredit::default(),
+            ..*self
+        }
+    }
+
     /// Whether the backlogs that were blocked together have lost half of their size.
     pub(super) fn has_sum_halved(&mut self, known: &Weights) -> bool {
         let bytes = known.joint_bytes(self.resource);
@@ -211,6 +226,17 @@ impl TrackedBacklog {
             .reduced_stage(pressure, resource)
             .blocks_weight(growth.weight(resource).bytes);
         self.block_for(queues, id, resource, is_joint)
+    }
+
+    /// Takes a block from [`Block::for_source_of`], unless the backlog has one. Returns whether it did.
+    pub(super) fn block_as_source(&mut self, mut block: Block) -> bool {
+        if self.block.is_some() {
+            return false;
+        }
+        block.bytes = self.growth.bytes(block.resource);
+        block.reviewed_bytes = block.bytes;
+        self.block = Some(Box::new(block));
+        true
     }
 
     /// Returns whether a block began.
@@ -461,15 +487,7 @@ impl Blocks {
             && self
                 .own_excess(target)
                 .is_some_and(|excess| excess.exemption() == Exemption::Nobody);
-        let mut block = Block {
-            reason: BlockReason::clone(&block.reason),
-            full_reason: BlockReason::clone(&block.full_reason),
-            is_remote_source: block.cause != target,
-            first_stage: None,
-            meter: WorkMeter::default(),
-            credit: StallCredit::default(),
-            ..*block
-        };
+        let block = block.for_source_of(target);
         if is_exhausted && let Some(route) = dead_letter_route(queues, source) {
             self.record_exhausted_route(route, target);
         }
@@ -478,13 +496,8 @@ impl Blocks {
             .entry(BacklogId::Queue(source))
             .or_insert_with(|| TrackedBacklog::new(&Measurement::of(queues, source)));
         tracked.forwarded_bytes += bytes + ENTRY_BYTES;
-        if tracked.block.is_none()
-            && (is_exhausted || tracked.forwarded_bytes > IGNORED_GROWTH_BYTES)
-        {
-            block.bytes = tracked.growth.bytes(block.resource);
-            block.reviewed_bytes = block.bytes;
-            tracked.block = Some(Box::new(block));
-            self.blocked_count += 1;
+        if is_exhausted || tracked.forwarded_bytes > IGNORED_GROWTH_BYTES {
+            self.blocked_count += usize::from(tracked.block_as_source(block));
         }
     }
 
@@ -508,6 +521,8 @@ impl Blocks {
         for id in sources {
             self.end_block(id);
         }
+        self.exhausted_routes.clear();
+        self.ended_count += 1;
     }
 
     /// Whether a queue belongs to a group of offline sessions, as long as it is small.

@@ -21,7 +21,9 @@ use crate::shard::Shard;
 pub struct IndirectCause {
     /// The backlog.
     pub queue: QueueId,
-    /// The number of its messages.
+    /// The blocked queue that gets its dead letters, if that is the reason for its block.
+    pub target: Option<QueueId>,
+    /// The number of its messages. If `bytes` is 0, it is the number at which the block began.
     pub message_count: u64,
     /// The size of its documents, or of the other messages in its transactions. It is 0 for
     /// any other backlog.
@@ -40,17 +42,28 @@ impl IndirectCause {
         if block.resource != Resource::Disk {
             return None;
         }
+        let target = match block.cause {
+            BacklogId::Queue(cause) => (cause != queue).then_some(cause),
+            BacklogId::Retained | BacklogId::OfflineSessions(_) => return None,
+        };
         let measurement = Measurement::of(queues, queue);
         let is_large = measurement.disk_bytes > IGNORED_GROWTH_BYTES;
         let bytes = match (&tracked.collection, &tracked.pinned) {
+            _ if target.is_some() => 0,
             (Some(share), _) => share.document_bytes(),
             (None, Some(pinned)) => pinned.bytes(),
             (None, None) if is_large && !queue.is_backlog() => 0,
             (None, None) => return None,
         };
+        let mut message_count = measurement.message_count;
+        if bytes == 0 {
+            let present_bytes = tracked.growth.bytes(Resource::Disk);
+            message_count = scale_down(message_count, block.bytes, present_bytes);
+        }
         Some(Self {
             queue,
-            message_count: measurement.message_count,
+            target,
+            message_count,
             bytes,
             is_joint: tracked.was_blocked_jointly,
             was_trimmed: tracked
@@ -61,15 +74,32 @@ impl IndirectCause {
     }
 }
 
+/// Returns `value` times `part / whole`, but at most `value`.
+fn scale_down(value: u64, part: u64, whole: u64) -> u64 {
+    let scaled = u128::from(value) * u128::from(part) / u128::from(whole.max(1));
+    u64::try_from(scaled).unwrap_or(value).min(value)
+}
+
 impl Shard {
-    /// Blocks a backlog as before a restart, unless it has lost enough messages to resume.
+    /// Blocks a backlog as before a restart, unless it has lost enough messages to resume. A source of dead
+    /// letters must follow its target.
     #[doc(hidden)]
     pub fn restore_block(&mut self, cause: IndirectCause) {
         let queues = &self.queues.by_id;
         let blocks = &mut self.monitoring.blocks;
         let measurement = Measurement::of(queues, cause.queue);
+        if let Some(target) = cause.target.map(BacklogId::Queue) {
+            if let Some(block) = blocks.block_of(target).map(|own| own.for_source_of(target)) {
+                let tracked = blocks
+                    .tracked
+                    .entry(BacklogId::Queue(cause.queue))
+                    .or_insert_with(|| TrackedBacklog::new(&measurement));
+                blocks.blocked_count += usize::from(tracked.block_as_source(block));
+            }
+            return;
+        }
         let is_collection = cause.queue.is_backlog();
-        if !is_collection && measurement.message_count <= cause.message_count / 8 * 7 {
+        if !is_collection && measurement.message_count <= scale_down(cause.message_count, 7, 8) {
             return;
         }
         let id = BacklogId::Queue(cause.queue);
@@ -87,6 +117,13 @@ impl Shard {
         if blocks.block_of(id).is_none()
             && tracked.block_for(queues, id, Resource::Disk, cause.is_joint)
         {
+            if cause.bytes == 0
+                && let Some(block) = &mut tracked.block
+            {
+                // The excess continues, or each start would allow it again.
+                block.bytes =
+                    scale_down(block.bytes, cause.message_count, measurement.message_count);
+            }
             blocks.tracked.insert(id, tracked);
             blocks.blocked_count += 1;
         }

@@ -171,10 +171,7 @@ impl Shard {
     /// queue, fewer dead letters may reach that queue from now on.
     pub(crate) fn record_lost_route(&mut self, destination: Destination) {
         if self.monitoring.blocks.blocked_count > 0 && self.may_lead_to_block(destination) {
-            let blocks = &mut self.monitoring.blocks;
-            blocks.release_sources();
-            blocks.exhausted_routes.clear();
-            blocks.ended_count += 1;
+            self.monitoring.blocks.release_sources();
         }
     }
 

@@ -13,7 +13,7 @@ use super::indirect::IndirectCause;
 use super::new_sessions::{AbandonedSessions, NewSessions, delayed_will_bytes};
 use super::pressure::{Pressure, Resource, Stage, Weights};
 use super::quota::{Quota, QuotaBlock, SizedBacklog};
-use crate::queue::{Queue, QueueRole};
+use crate::queue::{Overflow, Queue, QueueRole};
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
 const BACKLOGS_PER_SLICE: usize = 250;
@@ -256,6 +256,13 @@ impl Shard {
         blocks.ended_count += u64::from(has_bridge_with_room);
         if next.is_none() {
             blocks.new_queue_count = review.new_queue_count;
+            let has_blocks = blocks.blocked_count > 0;
+            if blocks
+                .route_watch
+                .review(self.topology.generation(), has_blocks)
+            {
+                blocks.release_sources();
+            }
         }
         if !blocks.is_short_of_space() {
             blocks.new_sessions = NewSessions::default();
@@ -433,10 +440,9 @@ impl Shard {
         };
         review.blocked_count += 1;
         let tracked = self.monitoring.blocks.tracked.get(&block.cause);
-        if block.cause == id
-            && review.indirect_causes.len() < 2 * INDIRECT_CAUSES_MAX
-            && let Some(cause) =
-                tracked.and_then(|own| IndirectCause::of(&self.queues.by_id, id, own))
+        if review.indirect_causes.len() < 2 * INDIRECT_CAUSES_MAX
+            && let Some(own) = self.monitoring.blocks.tracked.get(&id)
+            && let Some(cause) = IndirectCause::of(&self.queues.by_id, id, own)
             // Large backlogs leave room for the other kinds, which no survey finds.
             && (cause.bytes > 0 || review.indirect_causes.len() < INDIRECT_CAUSES_MAX)
         {
@@ -592,7 +598,14 @@ fn byte_limit(queue: &Queue) -> Option<u64> {
 
 /// Whether a queue's consumers keep up, and any further dead letters of it could wait.
 fn has_caught_up(queue: &Queue) -> bool {
-    let can_wait =
-        queue.is_durable() && !queue.has_length_limit() && queue.settings.expires.is_none();
-    can_wait && queue.index.len() == 0 && queue.has_consumer_or_mqtt_client()
+    let settings = &queue.settings;
+    let is_at_least_once = settings
+        .dead_letters
+        .as_deref()
+        .is_some_and(|letters| letters.at_least_once);
+    let overflow_can_wait =
+        settings.overflow != Overflow::RejectPublishDeadLetter && !is_at_least_once;
+    let can_wait = queue.is_durable() && (overflow_can_wait || !queue.has_length_limit());
+    let has_worker = queue.has_consumer_or_mqtt_client() || super::backlog::is_polled(queue);
+    can_wait && queue.index.len() == 0 && has_worker
 }

@@ -552,3 +552,59 @@ fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() 
     }
     assert_eq!(taken_count, COUNT);
 }
+
+#[test]
+fn restored_blocks_include_the_sources_and_the_excess_of_their_target() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(1))]);
+    feed(&mut world, "source", 200);
+    let mut causes = review(&mut world).indirect_causes;
+    causes.sort_by_key(|cause| cause.target);
+    world.restart();
+    world.shard.set_pressure(LOW_DISK);
+    for cause in causes {
+        world.shard.restore_block(cause);
+    }
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    world.declare("other");
+    world.consume(key(1, 1), "other", "worker");
+    assert!(!may_publish(&mut world, key(1, 1).connection, "dead"));
+}
+
+#[test]
+fn a_source_resumes_when_a_new_binding_diverts_its_dead_letters() {
+    let mut world = world_with(&["dead", "right"], LOW_DISK);
+    let alternate = ("alternate-exchange", Value::LongString(b"amq.fanout"));
+    world.declare_exchange("dlx", "direct", arguments(&[alternate]));
+    world.bind("dead", "amq.fanout", "");
+    let settings = arguments(&[
+        ("x-dead-letter-exchange", Value::LongString(b"dlx")),
+        ("x-max-length", Value::I32(1)),
+    ]);
+    world.declare_with("source", true, settings);
+    review(&mut world);
+    feed(&mut world, "source", 40);
+    let blocked_later = |world: &mut World| {
+        for _ in 0..20 {
+            review(world);
+        }
+        blocked(world)
+    };
+    assert_eq!(
+        blocked_later(&mut world),
+        ["queue 'dead'", "queue 'source'"]
+    );
+    world.bind("right", "dlx", "source");
+    assert_eq!(blocked_later(&mut world), ["queue 'dead'"]);
+}
+
+#[test]
+fn a_limited_source_resumes_when_a_polling_worker_has_emptied_it() {
+    let mut world = world_with(&["dead"], LOW_DISK);
+    world.declare_dead_lettering("source", "dead", &[("x-max-length", Value::I32(2))]);
+    feed(&mut world, "source", 40);
+    take(&mut world, "source", 1);
+    assert_eq!(blocked(&mut world), ["queue 'dead'", "queue 'source'"]);
+    take(&mut world, "source", 1);
+    assert_eq!(blocked(&mut world), ["queue 'dead'"]);
+}

@@ -208,6 +208,7 @@ fn the_block_of_an_abandoned_queue_is_restored_unless_the_queue_has_shrunk() {
     };
     assert_eq!(restore(&mut world), ["queue 'abandoned'"]);
     let mut shrunk = world_with(&["abandoned"], Pressure::default());
-    feed(&mut shrunk, "abandoned", 30);
+    // The block began at 16 messages.
+    feed(&mut shrunk, "abandoned", 13);
     assert!(restore(&mut shrunk).is_empty());
 }

@@ -204,6 +204,8 @@ impl TagList {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredBlock {
     pub(crate) queue: u64,
+    #[serde(default)]
+    pub(crate) target: Option<u64>,
     pub(crate) message_count: u64,
     pub(crate) bytes: u64,
     pub(crate) was_trimmed: bool,

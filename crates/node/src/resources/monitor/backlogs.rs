@@ -65,8 +65,6 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
         shard.watch_large_collections(collection_bytes_min);
     }
     block_larger(node, &shards, Survey::Abandoned);
-    // Consumers are connected at once after a planned move.
-    block_larger(node, &shards, Survey::Drained);
     block_larger(node, &shards, Survey::Small);
 
     // Until the shards know the sums of their blocked backlogs, ever new ones would be admitted.

@@ -51,9 +51,12 @@ pub(super) fn restore(node: &Node, shard: &ShardDriver) {
     let Some(blocks) = catalog.blocked_backlogs.get([&shard.name]) else {
         return;
     };
-    for block in blocks {
+    let (sources, causes): (Vec<_>, Vec<_>) =
+        blocks.iter().partition(|block| block.target.is_some());
+    for block in causes.into_iter().chain(sources) {
         shard.restore_block(IndirectCause {
             queue: QueueId(block.queue),
+            target: block.target.map(QueueId),
             message_count: block.message_count,
             bytes: block.bytes,
             was_trimmed: block.was_trimmed,
@@ -163,6 +166,7 @@ fn find_backlog_update(node: &Node, shard: &ShardDriver) -> Option<Update<Vec<St
     }
     let blocks = causes.iter().map(|cause| StoredBlock {
         queue: cause.queue.0,
+        target: cause.target.map(|target| target.0),
         message_count: cause.message_count,
         bytes: cause.bytes,
         was_trimmed: cause.was_trimmed,
