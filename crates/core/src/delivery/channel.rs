@@ -215,6 +215,12 @@ pub(crate) enum ChannelBlockReason {
     Get { queue: QueueId, no_ack: bool },
     /// The replay of retained messages to a new binding, by its number.
     Replay(u64),
+    /// The dead letters of a queue that the client deletes. The other fields are for the reply.
+    Deletion {
+        queue: QueueId,
+        message_count: u32,
+        nowait: bool,
+    },
 }
 
 /// A request in progress, and the channel's later requests that wait behind it.
@@ -263,6 +269,10 @@ impl Channel {
     pub(crate) fn next_delivery_tag(&mut self) -> DeliveryTag {
         self.last_tag += 1;
         DeliveryTag(self.last_tag)
+    }
+
+    pub(crate) fn has_had_deliveries(&self) -> bool {
+        self.last_tag > 0
     }
 
     /// Whether this is an AMQP 1.0 link with a `max-message-size`. A larger message ends the link.

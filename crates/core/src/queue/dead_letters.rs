@@ -116,6 +116,16 @@ impl PendingDeadLetters {
         self.first_untried_number < number && !self.untried.is_empty() && !self.wait_lists.is_full()
     }
 
+    /// Whether an entry with a lower insertion number is still pending.
+    pub(crate) fn has_any_before(&self, number: u64) -> bool {
+        let first_refused = self.refused.keys().next().map(|first| first.0);
+        first_refused.unwrap_or(self.first_untried_number) < number && self.len() > 0
+    }
+
+    pub(crate) fn are_all_untried(&self) -> bool {
+        self.refused.is_empty()
+    }
+
     pub(crate) fn push(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         self.push_untried(sequence, reason);
         self.unjournaled_count += 1;

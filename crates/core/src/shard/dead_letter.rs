@@ -254,7 +254,8 @@ impl Shard {
         let is_durable = queue.index.is_unacked_and_durable(sequence);
 
         let chunks = self.body_chunks_of_dead_letter(queue, sequence);
-        let rules = WaitRules::new(queue, attempt);
+        let mut rules = WaitRules::new(queue, attempt);
+        rules.waits_for_block &= !self.passes_blocks_before_deletion(id);
         let settled = removal_fact(id, attempt);
 
         let route = self.with_router(|router, targets| {

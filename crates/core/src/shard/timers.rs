@@ -278,7 +278,7 @@ impl Queues {
     }
 
     /// Whether the queue has been unused for its `x-expires` period.
-    fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
+    pub(super) fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
         self.by_id
             .get(&id)
             .and_then(Queue::queue_expiry)

@@ -135,8 +135,6 @@ pub(crate) struct Host {
     /// Messages that a queue refused and dead-letters.
     refused: VecDeque<(u8, Letter)>,
     waiting: Vec<Waiting>,
-    /// Whether time has passed and queues are due to be deleted by `x-expires`.
-    leases_end: bool,
     policies: Vec<Policy>,
     /// Queues with newly requeued messages.
     back: BTreeSet<u8>,
@@ -155,8 +153,8 @@ enum Source {
     Rest(u8),
     /// Consumers that have timed out.
     Late,
-    /// Queues expired by `x-expires`. Due messages may arrive before or after their deletion.
-    Leases,
+    /// A queue expired by `x-expires`. Due messages may arrive before or after its deletion.
+    Lease(u8),
 }
 
 type Checked = Result<(), String>;
@@ -174,7 +172,6 @@ impl Host {
             dying: VecDeque::new(),
             refused: VecDeque::new(),
             waiting: Vec::new(),
-            leases_end: false,
             policies: Vec::new(),
             back: BTreeSet::new(),
         };
@@ -516,7 +513,6 @@ impl Host {
             Step::Wait { milliseconds } => {
                 self.now += milliseconds;
                 self.expire();
-                self.leases_end = !self.expired_queues().is_empty();
                 Ok(())
             }
             Step::CancelDelay { nth } => {
@@ -1024,7 +1020,7 @@ impl Host {
             Source::Delay(exchange) => self.send_due(exchange),
             Source::Rest(queue) => self.end_retry(queue),
             Source::Late => return self.time_out(),
-            Source::Leases => self.delete_expired_queues(),
+            Source::Lease(queue) => self.delete_expired_queue(queue),
         }
         Ok(())
     }
@@ -1035,6 +1031,8 @@ impl Host {
             let lease = queue.settings.expires;
             !queue.is_paused
                 && queue.consumers.is_empty()
+                && queue.dying.is_empty()
+                && queue.stuck.is_empty()
                 && lease.is_some_and(|time| queue.used_at + time <= now)
         };
         self.queues
@@ -1044,12 +1042,9 @@ impl Host {
             .collect()
     }
 
-    fn delete_expired_queues(&mut self) {
-        self.leases_end = false;
-        for queue in self.expired_queues() {
-            self.queues.remove(&queue);
-            self.bindings.retain(|(_, _, to)| *to != queue);
-        }
+    fn delete_expired_queue(&mut self, queue: u8) {
+        self.queues.remove(&queue);
+        self.bindings.retain(|(_, _, to)| *to != queue);
     }
 
     /// Matches deliveries and expires messages, then returns the sources of pending work.
@@ -1069,7 +1064,7 @@ impl Host {
         let due = self.due().into_iter().map(Source::Delay);
         let due_retries = self.due_retries().into_iter().map(Source::Rest);
         let late = (!self.late().is_empty()).then_some(Source::Late);
-        let leases = self.leases_end.then_some(Source::Leases);
+        let leases = self.expired_queues().into_iter().map(Source::Lease);
         dying
             .chain(refused)
             .chain(due)
@@ -1324,11 +1319,7 @@ impl Host {
             .collect();
         let dying: BTreeSet<_> = self.dying.iter().collect();
         let waiting = self.waiting_texts();
-        all.collect::<String>()
-            + &format!(
-                "{refused:?} {dying:?} {waiting:?} {} {:?}",
-                self.leases_end, self.events
-            )
+        all.collect::<String>() + &format!("{refused:?} {dying:?} {waiting:?} {:?}", self.events)
     }
 
     /// Returns the queues that allow `basic.get`.

@@ -331,9 +331,8 @@ fn a_queue_expires_only_after_its_expired_messages_have_left() {
     assert!(world.shard.view_queue(b"delay").is_none());
 }
 
-/// Rejects 1,000 messages of a queue that deletes itself, and closes the connection before any read ends.
-fn reject_and_disconnect(world: &mut World, exclusive: bool) {
-    let declare = QueueDeclare {
+fn declare_self_deleting(exclusive: bool) -> Request {
+    Request::QueueDeclare(QueueDeclare {
         queue: crate::support::name("work"),
         passive: false,
         durable: true,
@@ -346,11 +345,16 @@ fn reject_and_disconnect(world: &mut World, exclusive: bool) {
             REFUSES,
         ]),
         entropy: 0,
-    };
+    })
+}
+
+/// Rejects 1,000 messages of a queue that deletes itself. The connection closes, and another sends `next`,
+/// before any read ends.
+fn reject_and_disconnect(world: &mut World, exclusive: bool, next: Option<Request>) {
     let channel = key(2, 1);
     world.connect(2);
     world.open(channel);
-    world.request(channel, Request::QueueDeclare(declare));
+    world.request(channel, declare_self_deleting(exclusive));
     world.fill("", "work", &vec![String::new(); 1000]);
     world.consume(channel, "work", "worker");
     let request = Request::Reject {
@@ -359,20 +363,34 @@ fn reject_and_disconnect(world: &mut World, exclusive: bool) {
         requeue: false,
         method: Rejection::Nack,
     };
-    let mut effects = Vec::new();
-    for command in [
+    let connection = channel.connection;
+    let mut commands = vec![
         Command::Request { channel, request },
-        Command::ConnectionClosed {
-            connection: channel.connection,
-        },
-    ] {
+        Command::ConnectionClosed { connection },
+    ];
+    let channel = key(1, 1);
+    commands.extend(next.map(|request| Command::Request { channel, request }));
+    let mut effects = Vec::new();
+    for command in commands {
         world
             .shard
             .execute(world.now, command, &mut world.log, &mut effects);
     }
     world.answered(effects);
     world.tick_until_still();
-    assert!(world.shard.view_queue(b"work").is_none());
+}
+
+#[test]
+fn a_new_declaration_keeps_an_auto_delete_queue_that_is_moving_its_dead_letters() {
+    let mut world = World::with(ShardSettings {
+        credit_bytes: 1 << 30,
+        ..ShardSettings::default()
+    });
+    world.checks_each = false;
+    world.declare("dead");
+    reject_and_disconnect(&mut world, false, Some(declare_self_deleting(false)));
+    assert_eq!(world.ready("dead"), 1000);
+    assert!(world.shard.view_queue(b"work").is_some());
 }
 
 #[test]
@@ -385,12 +403,52 @@ fn a_queue_that_deletes_itself_first_moves_its_dead_letters_or_counts_them() {
         world.checks_each = false;
         let length = ("x-max-length", Value::I32(1600));
         world.declare_with("dead", true, arguments(&[length, REFUSES]));
-        reject_and_disconnect(&mut world, exclusive);
+        reject_and_disconnect(&mut world, exclusive, None);
         assert_eq!(world.ready("dead"), 1000);
-        reject_and_disconnect(&mut world, exclusive);
-        assert_eq!(world.ready("dead"), 1600);
-        assert_eq!(world.shard.counters().dead_letters_dropped, 400);
+        reject_and_disconnect(&mut world, exclusive, None);
+        assert_eq!(world.shard.view_queue(b"work").is_none(), exclusive);
+        let mut moved_count = world.drain("dead").len() as u64;
+        world.tick(5000);
+        moved_count += world.ready("dead");
+        let dropped_count = if exclusive { 400 } else { 0 };
+        assert_eq!(moved_count, 2000 - dropped_count);
+        assert_eq!(world.shard.counters().dead_letters_dropped, dropped_count);
+        assert!(world.shard.view_queue(b"work").is_none());
     }
+}
+
+#[test]
+fn the_reply_to_a_deletion_follows_the_messages_that_its_client_has_rejected() {
+    let mut world = World::new();
+    world.declare("dead");
+    world.declare_dead_lettering("work", "dead", &[]);
+    world.publish_each("work", &["1", "2", "kept"]);
+    let tags = [(); 2].map(|()| world.take("work", false).unwrap().0);
+    let channel = key(1, 1);
+    let rejections = tags.map(|tag| Request::Reject {
+        delivery_tag: DeliveryTag(tag),
+        multiple: false,
+        requeue: false,
+        method: Rejection::Reject,
+    });
+    let delete = Request::QueueDelete {
+        queue: crate::support::name("work"),
+        if_unused: false,
+        if_empty: false,
+        nowait: false,
+    };
+    let mut effects = Vec::new();
+    for request in rejections.into_iter().chain([delete]) {
+        let command = Command::Request { channel, request };
+        world
+            .shard
+            .execute(world.now, command, &mut world.log, &mut effects);
+    }
+    assert!(world.shard.has_waiting_request(channel.connection));
+    let replies = crate::support::seen(&world.answered(effects));
+    assert_eq!(replies.len(), 1, "{replies:?}");
+    assert!(world.shard.view_queue(b"work").is_none());
+    assert_eq!(world.drain("dead"), ["1", "2"]);
 }
 
 #[test]

@@ -1,62 +1,171 @@
-//! Lets a queue that deletes itself first move the dead letters that it has accepted.
+//! Lets a queue move the dead letters that it has accepted before it is deleted.
 //!
-//! A consumer can reject a message and disconnect before that message has been read from disk. An exclusive or
-//! auto-delete queue then remains until each such dead letter has been tried once. It discards those that must
-//! wait longer, because its name would otherwise stay in use.
+//! A consumer can reject a message and then disconnect or delete the queue, before that message has been read
+//! from disk. The queue then remains for as long as its [`EndingKind`] says.
 
 use menzil_model::QueueId;
 
-use crate::api::Context;
+use crate::api::{ChannelKey, Context};
+use crate::delivery::{Channel, ChannelBlockReason};
+use crate::queue::Queue;
 use crate::shard::replication::resume::PENDING_OWNER;
 use crate::shard::{DiscardReason, Shard};
 
+/// A deletion that waits for dead letters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ending {
+    kind: EndingKind,
+    /// The insertion number that follows those dead letters.
+    end_number: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EndingKind {
+    /// The queue remains until all dead letters have left. A client can keep it meanwhile.
+    AutoDelete,
+    /// Nobody can use the queue's name, so each dead letter is tried once, and passes any block.
+    Exclusive,
+    /// A client waits for the reply to `queue.delete`, so each dead letter is tried once.
+    Requested,
+}
+
+impl Ending {
+    fn has_untried_letters(self, queue: &Queue) -> bool {
+        let pending_letters = queue.pending_dead_letters.as_deref();
+        pending_letters.is_some_and(|letters| letters.can_try_any_before(self.end_number))
+    }
+}
+
 impl Shard {
-    /// Returns true if the queue is deleted later, by [`Self::finish_deferred_deletion`].
+    /// Whether any queue is still trying its dead letters before its deletion. A handoff does not carry that state.
+    #[doc(hidden)]
+    pub fn has_deferred_deletions(&self) -> bool {
+        let ending_queues = &self.dead_letter_state.ending_queues;
+        ending_queues.iter().any(|(id, ending)| {
+            let queue = self.queues.by_id.get(id);
+            queue.is_some_and(|queue| ending.has_untried_letters(queue))
+        })
+    }
+
+    /// Called when a queue deletes itself. Returns true if [`Self::finish_deferred_deletion`] will do that.
     pub(crate) fn try_defer_deletion(&mut self, id: QueueId) -> bool {
+        if self.ending_kind(id) == Some(EndingKind::Requested) {
+            return true;
+        }
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return false;
+        };
+        if !queue.consumers.has_no_consumers() || queue.role.shared_subscription_filter().is_some()
+        {
+            return false;
+        }
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
+            return false;
+        };
+        let kind = if queue.definition.auto_delete && !queue.definition.exclusive {
+            EndingKind::AutoDelete
+        } else {
+            pending_letters.retry_all(self.topology.generation());
+            EndingKind::Exclusive
+        };
+        let end_number = pending_letters.end_number();
+        if queue.definition.exclusive {
+            queue.owner.get_or_insert(PENDING_OWNER);
+        }
+        self.begin_ending(id, Ending { kind, end_number });
+        true
+    }
+
+    /// Called for an unconditional `queue.delete`. Returns true if the reply follows later, because the client may
+    /// just have rejected messages. Dead letters that already wait for a target do not delay it.
+    pub(crate) fn try_defer_requested_deletion(
+        &mut self,
+        key: ChannelKey,
+        id: QueueId,
+        nowait: bool,
+    ) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return false;
         };
         let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
             return false;
         };
-        let end_number = pending_letters.end_number();
-        if !pending_letters.can_try_any_before(end_number)
-            || !queue.consumers.has_no_consumers()
-            || queue.role.shared_subscription_filter().is_some()
-        {
+        if !pending_letters.are_all_untried() || !self.has_had_deliveries(key) {
             return false;
         }
-        if queue.definition.exclusive {
-            queue.owner.get_or_insert(PENDING_OWNER);
-        }
-        self.dead_letter_state.ending_queues.insert(id, end_number);
-        self.queues.schedule_queue(id);
+        let ending = Ending {
+            kind: EndingKind::Requested,
+            end_number: pending_letters.end_number(),
+        };
+        let reason = ChannelBlockReason::Deletion {
+            queue: id,
+            message_count: u32::try_from(queue.message_count()).unwrap_or(u32::MAX),
+            nowait,
+        };
+        self.clients.block_channel(key, reason);
+        self.begin_ending(id, ending);
         true
     }
 
-    /// Deletes the queue if its deletion was deferred and its dead letters have been tried. A new consumer
-    /// keeps an auto-delete queue.
+    /// Whether any channel of this one's connection has had a delivery.
+    fn has_had_deliveries(&self, key: ChannelKey) -> bool {
+        let connection = self.clients.connections.get(&key.connection);
+        let mut channels = connection.into_iter().flat_map(|state| &state.channels);
+        channels.any(|&channel| {
+            let state = self.clients.channels.get(&ChannelKey { channel, ..key });
+            state.is_some_and(Channel::has_had_deliveries)
+        })
+    }
+
+    fn begin_ending(&mut self, id: QueueId, ending: Ending) {
+        self.dead_letter_state.ending_queues.insert(id, ending);
+        self.queues.schedule_queue(id);
+    }
+
+    fn ending_kind(&self, id: QueueId) -> Option<EndingKind> {
+        let ending = self.dead_letter_state.ending_queues.get(&id)?;
+        Some(ending.kind)
+    }
+
+    /// Whether the queue's dead letters must not wait for a block, because they would be deleted meanwhile.
+    pub(super) fn passes_blocks_before_deletion(&self, id: QueueId) -> bool {
+        self.ending_kind(id) == Some(EndingKind::Exclusive)
+    }
+
+    /// Deletes the queue if its deletion was deferred and need not wait any longer.
     #[inline]
     pub(crate) fn finish_deferred_deletion(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(&end_number) = self.dead_letter_state.ending_queues.get(&id) else {
+        let Some(&ending) = self.dead_letter_state.ending_queues.get(&id) else {
             return;
         };
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        let pending_letters = queue.pending_dead_letters.as_deref();
-        if !queue.consumers.has_no_consumers() {
-            self.dead_letter_state.ending_queues.remove(&id);
-        } else if !pending_letters.is_some_and(|letters| letters.can_try_any_before(end_number)) {
+        if ending.kind != EndingKind::Requested && !queue.consumers.has_no_consumers() {
+            return self.cancel_deferred_deletion(id);
+        }
+        let must_wait = ending.has_untried_letters(queue)
+            || (ending.kind == EndingKind::AutoDelete
+                && queue
+                    .pending_dead_letters
+                    .as_deref()
+                    .is_some_and(|letters| letters.has_any_before(ending.end_number)));
+        if !must_wait {
             self.delete_queue_now(cx, id);
         }
     }
 
-    /// Reports the dead letters that are deleted with their queue.
+    /// Keeps a queue that would have deleted itself, because a client has declared it again or consumes from it.
+    pub(crate) fn cancel_deferred_deletion(&mut self, id: QueueId) {
+        if self.ending_kind(id) != Some(EndingKind::Requested) {
+            self.dead_letter_state.ending_queues.remove(&id);
+        }
+    }
+
+    /// Reports the dead letters that are about to be deleted with their queue.
     pub(crate) fn discard_dead_letters(&mut self, id: QueueId) {
-        self.dead_letter_state.ending_queues.remove(&id);
         let queue = self.queues.by_id.get(&id);
-        let count = queue.map_or(0, |queue| queue.pending_dead_letter_count());
+        let count = queue.map_or(0, Queue::pending_dead_letter_count);
         if count > 0 {
             self.queues.counters.dead_letters_dropped += count;
             self.monitoring.record_discard(
@@ -64,6 +173,16 @@ impl Shard {
                 id,
                 DiscardReason::DeadLetterDeleted,
                 count,
+            );
+        }
+    }
+
+    /// Answers the clients that wait for a deletion that has now happened.
+    pub(crate) fn end_deferred_deletion(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        if self.dead_letter_state.ending_queues.remove(&id).is_some() {
+            self.resume_blocked_channels_if(
+                cx,
+                |_, reason| matches!(reason, ChannelBlockReason::Deletion { queue, .. } if *queue == id),
             );
         }
     }

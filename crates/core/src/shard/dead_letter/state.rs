@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Message, QueueId, Set};
 
+use super::deletion::Ending;
 use crate::api::{ChannelKey, Context};
 use crate::delivery::RoutedPublish;
 use crate::shard::monitoring::Monitoring;
@@ -55,8 +56,8 @@ pub(crate) struct DeadLetterState {
     next_nack_id: u64,
     /// The source queues that wait for room in a target queue.
     blocked_sources: Vec<BlockedSourceQueue>,
-    /// The queues whose deletion waits for their dead letters, each with the insertion number after those.
-    pub(super) ending_queues: BTreeMap<QueueId, u64>,
+    /// The queues whose deletion waits for their dead letters.
+    pub(super) ending_queues: BTreeMap<QueueId, Ending>,
 }
 
 /// A source queue that still holds a dead letter because a target queue refused it.

@@ -86,7 +86,9 @@ impl Shard {
         let (id, name) = if declare.passive {
             self.find_queue_by_exact_name(key, declare.queue)?
         } else {
-            self.declare_queue_non_passive(cx, key, declare)?
+            let (id, name) = self.declare_queue_non_passive(cx, key, declare)?;
+            self.cancel_deferred_deletion(id);
+            (id, name)
         };
         self.queues.counters.queues_declared += 1;
         // The queue remembers its users, so that it is not deleted merely because they lose access.
@@ -221,6 +223,9 @@ impl Shard {
                 }
                 let ready = queue.message_count();
                 self.audit_queue_deletion(cx, key.connection, id);
+                if !if_empty && !if_unused && self.try_defer_requested_deletion(key, id, nowait) {
+                    return Ok(());
+                }
                 (saturating_u32(ready), self.remove_queue(cx, id))
             }
             // As in RabbitMQ, deleting a queue that does not exist succeeds.
@@ -280,6 +285,7 @@ impl Shard {
             Some((Fact::QueueDeleted { id }, durable)),
             &deleted_exchanges,
         );
+        self.end_deferred_deletion(cx, id);
         cancelled
     }
 

@@ -369,8 +369,19 @@ impl Shard {
                 continue;
             };
 
-            if let ChannelBlockReason::Get { queue, no_ack } = blocked.reason {
-                self.answer_basic_get(cx, key, queue, no_ack);
+            match blocked.reason {
+                ChannelBlockReason::Get { queue, no_ack } => {
+                    self.answer_basic_get(cx, key, queue, no_ack);
+                }
+                ChannelBlockReason::Deletion {
+                    message_count,
+                    nowait,
+                    ..
+                } => {
+                    let reply = Reply::QueueDeleteOk { message_count };
+                    cx.send_reply(key, nowait, self.topology_index, reply);
+                }
+                ChannelBlockReason::Replay(_) => {}
             }
             // The request that blocked the channel counts as executed only now. After a change of
             // leader, the count of executed requests determines where the client continues.

@@ -66,6 +66,10 @@ impl Host {
     pub(super) fn retry_blocked(&self) -> Vec<Self> {
         let mut all = self.retry_overdue();
         for (id, queue) in &self.queues {
+            // Without a dead-letter exchange, they stay.
+            if queue.settings.dead.is_none() {
+                continue;
+            }
             for (at, (entry, reason)) in queue.stuck.iter().enumerate() {
                 let mut next = self.clone();
                 if next.dead_letter(*id, entry.letter.clone(), *reason, true) {
@@ -84,7 +88,7 @@ impl Host {
                 let mut host = self.clone();
                 host.dead_letter(*id, entry.letter.clone(), *reason, true)
             };
-            !queue.stuck.is_empty() && queue.stuck.iter().all(goes)
+            queue.settings.dead.is_some() && !queue.stuck.is_empty() && queue.stuck.iter().all(goes)
         })
     }
 }
