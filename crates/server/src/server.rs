@@ -575,6 +575,14 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
     // Record which message traces have ended while the node still accepts changes.
     menzil_node::monitoring::traces::persist_end_times(node).await;
+    for shard in node.shards.all().collect::<Vec<_>>() {
+        if !shard.await_deferred_deletions().await {
+            log::warn(
+                "stopping while the queue of a client that has left still has dead letters, which may be lost",
+                &[("virtual_host", &shard.name)],
+            );
+        }
+    }
     if node.keeps_connections() {
         // Connections can stay open when their virtual host gets a new leader, so the leadership is
         // transferred before clients are closed. In-process clients, such as shovels, are stopped

@@ -8,6 +8,7 @@ mod batch;
 mod blocks;
 mod commit_wait;
 mod controls;
+mod deletions;
 mod detached;
 mod ingest;
 mod link_admission;

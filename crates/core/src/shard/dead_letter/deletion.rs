@@ -141,7 +141,10 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        if ending.kind != EndingKind::Requested && !queue.consumers.has_no_consumers() {
+        let is_paused = ending.kind == EndingKind::AutoDelete && queue.is_paused();
+        if is_paused
+            || (ending.kind != EndingKind::Requested && !queue.consumers.has_no_consumers())
+        {
             return self.cancel_deferred_deletion(id);
         }
         let must_wait = ending.has_untried_letters(queue)
@@ -155,7 +158,7 @@ impl Shard {
         }
     }
 
-    /// Keeps a queue that would have deleted itself, because a client has declared it again or consumes from it.
+    /// Keeps a queue that would have deleted itself, because it was declared again, consumed from or paused.
     pub(crate) fn cancel_deferred_deletion(&mut self, id: QueueId) {
         if self.ending_kind(id) != Some(EndingKind::Requested) {
             self.dead_letter_state.ending_queues.remove(&id);

@@ -24,6 +24,8 @@ pub enum Survey {
     Drained,
     /// Other large ones.
     Abandoned,
+    /// The same without streams, whose readers have yet to return after a start.
+    AbandonedQueues,
     /// Small ones that are not being drained.
     Small,
     /// All large ones, including those that cannot grow.
@@ -50,9 +52,16 @@ impl Shard {
                 measurement.is_consumed() || tracked.is_some_and(|own| own.growth.is_drained);
             let is_large = measurement.disk_bytes > IGNORED_GROWTH_BYTES;
             let can_be_blocked = !id.is_backlog() && !measurement.is_at_limit;
+            let is_stream = || {
+                queues.dormant(id).is_none()
+                    && queues.get(&id).is_some_and(|queue| queue.role.is_stream())
+            };
             let is_selected = match survey {
                 Survey::Drained => is_large && can_be_blocked && is_drained,
                 Survey::Abandoned => is_large && can_be_blocked && !is_drained,
+                Survey::AbandonedQueues => {
+                    is_large && can_be_blocked && !is_drained && !is_stream()
+                }
                 Survey::Small => !is_large && can_be_blocked && !is_drained,
                 Survey::Large => is_large,
             };

@@ -41,8 +41,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
 const COPY_GROWTH_BYTES_MAX: u64 = transport::GROWTH_BYTES_MAX / 2;
 const LATE_IDLE_CLIENT: &str = "the node of an idle MQTT client has not answered; try again";
-const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
-const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const DEFERRED_DELETION: &str =
     "a queue whose client has left is still moving its dead letters; try again";
 const STOPPING: &str = "the server is stopping";
@@ -471,7 +469,7 @@ impl Move {
             self.give_up(cluster, &late_connection_reason(node, late));
             return None;
         }
-        if !self.await_deferred_deletions().await && !self.is_forced() {
+        if !self.shard.await_deferred_deletions().await && !self.is_forced() {
             self.shard.withdraw_move();
             self.give_up(cluster, DEFERRED_DELETION);
             return None;
@@ -641,24 +639,6 @@ impl Move {
     /// Whether the leadership moves even if that loses messages.
     fn is_forced(&self) -> bool {
         self.is_force_requested || losses::are_all_forced(&self.node)
-    }
-
-    /// Waits for the queues that move their dead letters before they are deleted. Returns whether all have.
-    async fn await_deferred_deletions(&self) -> bool {
-        let are_done = async {
-            while self
-                .shard
-                .inspect(menzil_core::Shard::has_deferred_deletions)
-            {
-                sleep(DELETION_POLL_INTERVAL).await;
-            }
-        };
-        let limit = if self.is_forced() {
-            COMMIT_TIMEOUT
-        } else {
-            DELETION_TIMEOUT
-        };
-        timeout(limit, are_done).await.is_ok()
     }
 
     /// Reports that the leader stays, and cancels the drain or stop that needs this move.

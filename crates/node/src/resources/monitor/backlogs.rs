@@ -64,7 +64,7 @@ pub(crate) fn block_abandoned(node: &Node, shards: impl IntoIterator<Item = Arc<
         shard.block_large_retained();
         shard.watch_large_collections(collection_bytes_min);
     }
-    block_larger(node, &shards, Survey::Abandoned);
+    block_larger(node, &shards, Survey::AbandonedQueues);
     block_larger(node, &shards, Survey::Small);
 
     // Until the shards know the sums of their blocked backlogs, ever new ones would be admitted.
@@ -96,7 +96,9 @@ fn block_larger(node: &Node, shards: &[Arc<ShardDriver>], survey: Survey) {
     merge_shared(&mut sizes, stored_bytes(node));
     let total_bytes: u64 = sizes.iter().sum();
     let count = sizes.len() as u64;
-    if survey != Survey::Abandoned && count < Weights::MANY_BACKLOGS {
+    if !matches!(survey, Survey::Abandoned | Survey::AbandonedQueues)
+        && count < Weights::MANY_BACKLOGS
+    {
         return;
     }
     let mut blocked_count = 0;

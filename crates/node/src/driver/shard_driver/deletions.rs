@@ -1,0 +1,24 @@
+//! Waits for the queues that move their dead letters before they are deleted.
+
+use std::time::Duration;
+
+use menzil_core::Shard;
+use tokio::time::{sleep, timeout};
+
+use super::ShardDriver;
+
+const WAIT_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl ShardDriver {
+    /// Call it before a move or a stop, which would delete those dead letters. Returns whether all have been tried.
+    #[doc(hidden)]
+    pub async fn await_deferred_deletions(&self) -> bool {
+        let are_done = async {
+            while self.inspect(Shard::has_deferred_deletions) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(WAIT_MAX, are_done).await.is_ok()
+    }
+}
