@@ -17,6 +17,7 @@ mod topic_route;
 mod tree;
 mod viewers;
 
+pub use crate::api::mqtt::{RetainedSource, RetainedSourceCheck};
 pub use glob::Glob;
 pub use menzil_model::mqtt::Translation;
 pub use properties::is_plain_character;
@@ -41,7 +42,6 @@ pub(crate) use properties::{
 pub(crate) use retained::{
     RetainedSearchBudget, RetainedSearchResult, RetainedTopics, SortedTopicBlock,
 };
-pub use retained::{RetainedSource, RetainedSourceCheck};
 pub(crate) use session::{
     DeliveryFlags, RetainedDeliveryCursor, SESSION_FLAG_BITS, Session, SessionConnection,
 };

@@ -9,7 +9,6 @@
 
 mod cursor;
 mod levels;
-mod source;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +18,8 @@ use menzil_model::fact::RetainedRecord;
 use smallvec::SmallVec;
 
 use cursor::Cursor;
-pub use source::{RetainedSource, RetainedSourceCheck};
+
+use super::{RetainedSource, RetainedSourceCheck};
 
 /// The most topics in one block of the sorted topic list. A larger block is split in half.
 const BLOCK_TOPICS_MAX: usize = 256;

@@ -9,7 +9,7 @@ use menzil_model::fact::Subscription;
 use menzil_model::{Name, QueueId};
 
 use super::request::TopicPublish;
-use crate::mqtt::RetainedSource;
+use super::retained_source::RetainedSource;
 
 /// One step of an import. Its topics and filters are well-formed.
 #[derive(Clone, Debug)]

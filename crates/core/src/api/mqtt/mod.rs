@@ -8,6 +8,7 @@ pub mod ordered;
 mod output;
 mod owner;
 mod request;
+mod retained_source;
 mod rights;
 pub mod viewer;
 
@@ -20,4 +21,5 @@ pub use output::{
 };
 pub use owner::SessionOwner;
 pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
+pub use retained_source::{RetainedSource, RetainedSourceCheck};
 pub use rights::{TopicRights, overlaps};

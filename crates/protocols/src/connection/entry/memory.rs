@@ -53,7 +53,7 @@ pub(super) struct MemoryUsage {
     interval_end_ms: u64,
     /// When the size last changed, the client was last read, or the tunnel last lacked a leader.
     progressed_at_ms: u64,
-    /// Whether the tunnel has been stuck, and has not become small or been read since.
+    /// Whether the tunnel has been stuck while the node's relays were large, and has not become small or been read since.
     was_stuck: bool,
 }
 
@@ -69,8 +69,11 @@ impl MemoryUsage {
     ) -> Result<(), End> {
         let bytes = bytes as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
         let node_bytes = registration.set_bytes(bytes);
-        if self.is_stuck(bytes, forwarding, now_ms) && are_relays_too_large(node, node_bytes) {
-            return Err(end_stuck_tunnel(node, registration, bytes));
+        if self.is_stuck(bytes, forwarding, now_ms) && are_relays_large(node, node_bytes) {
+            if node.alarms.is_memory_near_limit() {
+                return Err(end_stuck_tunnel(node, registration, bytes));
+            }
+            self.was_stuck = true;
         }
         let limit = node.settings.assembling_bytes_per_node.0;
         let is_within_limit = self.update(
@@ -102,9 +105,8 @@ impl MemoryUsage {
             Forwarding::AwaitsLeader | Forwarding::Complete => UNCHANGED_MS_MAX,
         };
         let is_large = bytes > THROTTLE_BYTES;
-        let is_stuck = is_large && now_ms.saturating_sub(self.progressed_at_ms) >= wait_ms_max;
-        self.was_stuck = is_stuck || (is_large && self.was_stuck);
-        is_stuck
+        self.was_stuck &= is_large;
+        is_large && now_ms.saturating_sub(self.progressed_at_ms) >= wait_ms_max
     }
 
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
@@ -150,12 +152,10 @@ impl MemoryUsage {
 }
 
 /// `node_bytes` is the size of all tunnels of the node.
-fn are_relays_too_large(node: &Node, node_bytes: u64) -> bool {
+fn are_relays_large(node: &Node, node_bytes: u64) -> bool {
     let watermark = node.alarms.usage().memory_limit;
     // A watermark of 0 is a way to block publishers.
-    watermark > 0
-        && node.alarms.is_memory_near_limit()
-        && node_bytes > watermark / WATERMARK_DIVISOR
+    watermark > 0 && node_bytes > watermark / WATERMARK_DIVISOR
 }
 
 fn end_stuck_tunnel(node: &Node, registration: &Registration, bytes: u64) -> End {
@@ -191,6 +191,8 @@ mod tests {
         assert!(memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 92_000));
         assert!(!memory.is_stuck(BYTES, Forwarding::Complete, 100_000));
         assert!(memory.is_stuck(BYTES, Forwarding::Complete, 102_000));
+        assert!(memory.allows_read(102_000, true));
+        memory.was_stuck = true;
         assert!(!memory.allows_read(102_000, true));
         memory.record_read(1, 102_000);
         assert!(memory.allows_read(102_000, true));

@@ -10,7 +10,7 @@ use menzil_model::fact::RETAINED_SOURCE_SECTION;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Fact, Name};
 
-use crate::mqtt::SessionOwner;
+use super::SessionOwner;
 
 /// The approximate size of a source without its texts, in memory or in a checkpoint.
 const OVERHEAD_BYTES: usize = 64;
