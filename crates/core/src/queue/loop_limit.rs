@@ -6,9 +6,16 @@
 
 const PAUSE_MS: u64 = 5000;
 
+/// Each acknowledgement lets the loop grow by this much, up to the maximum. Without it, a recovered worker would
+/// get only one message for each that it has acknowledged.
+const ALLOWANCE_BYTES_PER_ACK: u64 = 4 << 10;
+const ALLOWANCE_BYTES_MAX: u64 = 4 << 20;
+
 #[derive(Debug, Default)]
 pub(crate) struct LoopLimit {
     bytes_max: u64,
+    /// The queue's count of acknowledgements when the limit began to apply.
+    acknowledged_at_start: u64,
     /// When the next message passes in any case, or `None` before the limit applies.
     pause_ends_at: Option<u64>,
 }
@@ -18,8 +25,17 @@ impl LoopLimit {
         self.pause_ends_at.is_some()
     }
 
-    /// Returns whether a message may grow, given the present size of the loop's queues.
-    pub(crate) fn try_pass(&mut self, loop_bytes: u64, now: u64) -> bool {
+    /// Returns whether a message may grow, given the present size of the loop's queues and the queue's count of
+    /// acknowledgements.
+    pub(crate) fn try_pass(&mut self, loop_bytes: u64, acknowledged: u64, now: u64) -> bool {
+        if !self.has_applied() {
+            self.acknowledged_at_start = acknowledged;
+        }
+        let allowance_bytes = acknowledged
+            .saturating_sub(self.acknowledged_at_start)
+            .saturating_mul(ALLOWANCE_BYTES_PER_ACK)
+            .min(ALLOWANCE_BYTES_MAX);
+        let loop_bytes = loop_bytes.saturating_sub(allowance_bytes);
         let passes = match self.pause_ends_at {
             None => false,
             Some(at) if loop_bytes < self.bytes_max || now >= at => true,

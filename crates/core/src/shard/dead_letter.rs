@@ -301,8 +301,11 @@ impl Shard {
             && !rules.is_temporary
             && begins_round
             && let Some(loop_bytes) = self.measure_outgrowing_loop(id, &publish.targets)
-            && let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
-            && !pending_letters.loop_limit.try_pass(loop_bytes, cx.now)
+            && let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id)
+            && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
+            && !pending_letters
+                .loop_limit
+                .try_pass(loop_bytes, queue.counters.acknowledged, cx.now)
         {
             return DeadLetterResult::DiskFull(publish.targets.clone());
         }

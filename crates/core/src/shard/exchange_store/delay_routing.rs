@@ -280,10 +280,12 @@ impl Shard {
         }
         // Waiting for only some of the recipients would store the message once more.
         let targets = &route.publish.targets;
-        if !targets.is_empty()
+        let are_all_blocked = !targets.is_empty()
             && targets.iter().all(|id| self.holds_back_forwarded(*id))
-            && route.publish.recipient_count() <= targets.len() as u64
-        {
+            && route.publish.recipient_count() <= targets.len() as u64;
+        let exceeds_quota =
+            targets.len() > 1 && targets.iter().any(|id| self.quota_holds_back_copies(*id));
+        if are_all_blocked || exceeds_quota {
             return DelayedRoutingResult::Refused(route.publish.targets);
         }
         self.enqueue_due_message(cx, store_id, item, message, route)

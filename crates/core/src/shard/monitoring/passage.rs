@@ -452,8 +452,8 @@ impl Shard {
             && self.queues.by_id.get(&id).is_some_and(is_temporary)
     }
 
-    /// Whether a dead letter with several recipients must wait for this one, because its copies would
-    /// take the virtual host further beyond `max-bytes`. Draining the queue ends that wait.
+    /// Whether a dead letter or delayed message with several recipients must wait for this one, because its
+    /// copies would take the virtual host further beyond `max-bytes`. Draining the queue ends that wait.
     pub(crate) fn quota_holds_back_copies(&self, id: QueueId) -> bool {
         self.block_of_quota()
             .is_some_and(|block| !block.has_exemptions())

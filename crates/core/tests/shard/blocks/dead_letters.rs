@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 use super::{
     KIB, LOW_DISK, blocked, feed, may_publish, may_publish_bytes, review, take, world_with,
 };
-use crate::delays::delayed;
+use crate::delays::{delay, delayed};
 use crate::support::{World, arguments, key, name};
 
 #[test]
@@ -516,6 +516,32 @@ fn a_retry_loop_stops_at_the_excess_of_a_quota() {
 }
 
 #[test]
+fn due_messages_with_several_recipients_wait_at_the_excess_of_a_quota() {
+    let queues = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let mut world = world_with(&queues, Pressure::default());
+    delayed(&mut world, "fanout");
+    for queue in queues {
+        world.bind(queue, "x", "");
+    }
+    for number in 1..=300 {
+        world.publish_delayed("x", "", &delay(10 * number), &"x".repeat(64 * KIB), false);
+    }
+    world.shard.set_quota(Some(20 << 20));
+    for _ in 0..300 {
+        review(&mut world);
+        world.tick(10);
+    }
+    let count = world.ready("a");
+    assert!((100..130).contains(&count), "{count}");
+
+    world.shard.set_quota(None);
+    review(&mut world);
+    world.tick(5000);
+    world.tick_until_still();
+    assert_eq!(queues.map(|queue| world.ready(queue)), [300; 8]);
+}
+
+#[test]
 fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() {
     const COUNT: u64 = 10_000;
     let mut world = world_with(&[], Pressure::default());
@@ -545,7 +571,7 @@ fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() 
     assert_eq!(view.dead_letter_wait, Some(DeadLetterWait::LoopLimit));
 
     let mut taken_count = 0;
-    for _ in 0..150 {
+    for _ in 0..20 {
         taken_count += world.drain("work").len() as u64;
         world.tick(1000);
         world.tick_until_still();
