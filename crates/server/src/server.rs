@@ -575,14 +575,7 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
     // Record which message traces have ended while the node still accepts changes.
     menzil_node::monitoring::traces::persist_end_times(node).await;
-    for shard in node.shards.all().collect::<Vec<_>>() {
-        if !shard.await_deferred_deletions().await {
-            log::warn(
-                "stopping while the queue of a client that has left still has dead letters, which may be lost",
-                &[("virtual_host", &shard.name)],
-            );
-        }
-    }
+    await_deferred_deletions(node).await;
     if node.keeps_connections() {
         // Connections can stay open when their virtual host gets a new leader, so the leadership is
         // transferred before clients are closed. In-process clients, such as shovels, are stopped
@@ -605,12 +598,25 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     }
 
     wait_for_connections(node).await;
+    // Closing the connections has ended their exclusive queues.
+    await_deferred_deletions(node).await;
     if let Some(cluster) = &node.cluster {
         // A *trunk* is a connection between two nodes. It carries the traffic of clients that are
         // connected through other nodes.
         cluster.trunks.flush(TRUNKS_TIMEOUT).await;
     }
     admin.backups.finish().await;
+}
+
+async fn await_deferred_deletions(node: &Node) {
+    for shard in node.shards.all().collect::<Vec<_>>() {
+        if !shard.await_deferred_deletions(node).await {
+            log::warn(
+                "stopping while the queue of a client that has left still has dead letters, which may be lost",
+                &[("virtual_host", &shard.name)],
+            );
+        }
+    }
 }
 
 /// Waits up to `stop_seconds` for all connections to close.

@@ -167,7 +167,7 @@ fn advice(reason: Reason, setting: &str) -> String {
         }
         Reason::DeadLetterDeleted => {
             "If they are needed, keep room for them in the dead-letter queue, and use a queue that \
-             is neither exclusive nor auto-delete."
+             is not exclusive. Delete a queue only after its dead letters have left."
         }
         Reason::IngestBacklog => {
             "Check the sink with `menzil documents list`, or raise the rule's `backlog_max`."

@@ -30,6 +30,7 @@ impl Queue {
     pub(crate) fn needs_timer(&self) -> bool {
         self.timer.is_some()
             || self.settings.expires.is_some()
+            || self.is_ending
             || self.has_controls()
             || self.next_expiry().is_some()
             || self.role.retention_state().is_some()
@@ -89,21 +90,27 @@ impl Queue {
         Some(arrived_at.saturating_add(retained.retention.age_max?))
     }
 
-    /// Returns when `x-expires` deletes the queue, or `None` while it is in use or paused, or still has to
-    /// dead-letter messages.
+    /// Returns when the `x-expires` period ends, or `None` while the queue is in use or paused.
     #[inline]
-    pub(crate) fn queue_expiry(&self) -> Option<u64> {
+    pub(crate) fn lease_end(&self) -> Option<u64> {
         let period = self.settings.expires?;
         let is_unused = self.consumers.has_no_consumers()
             && self.role.shared_subscription_filter().is_none()
             && !self.is_paused();
-        let expires_at = self.unused_since + period;
-        let has_dead_letters = || {
-            self.pending_dead_letters.is_some()
-                || (self.has_dead_letter_exchange()
-                    && self.next_expiry().is_some_and(|at| at < expires_at))
-        };
-        (is_unused && !has_dead_letters()).then_some(expires_at)
+        is_unused.then_some(self.unused_since + period)
+    }
+
+    /// Returns when `x-expires` begins the deletion of the queue.
+    #[inline]
+    pub(crate) fn queue_expiry(&self) -> Option<u64> {
+        let end = self.lease_end()?;
+        (!self.is_ending).then_some(end)
+    }
+
+    /// Whether dead letters are pending, or are due because a TTL ended before `time`.
+    pub(crate) fn owes_dead_letters(&self, time: u64) -> bool {
+        self.pending_dead_letters.is_some()
+            || (self.has_dead_letter_exchange() && self.next_expiry().is_some_and(|at| at < time))
     }
 
     /// Returns when the queue's next timer is due.

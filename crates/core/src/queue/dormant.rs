@@ -237,6 +237,7 @@ impl Queue {
             default_class: _,
             owner: _,
             has_exclusive_consumer: _,
+            is_ending: _,
             controls: _,
             lag: _,
         } = self;

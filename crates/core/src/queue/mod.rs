@@ -153,6 +153,8 @@ pub(crate) struct Queue {
     pub(crate) unused_since: u64,
     /// The queue has an exclusive consumer.
     pub(crate) has_exclusive_consumer: bool,
+    /// Whether the queue will be deleted as soon as its dead letters have left.
+    pub(crate) is_ending: bool,
     /// Entries that wait to be dead-lettered.
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Deliveries whose requeue was requested but is not carried out yet, in order.
@@ -209,6 +211,7 @@ impl Queue {
                 .clone()
                 .map(|header| Box::new(MessageGroups::new(header))),
             has_exclusive_consumer: false,
+            is_ending: false,
             pending_dead_letters: None,
             annotations: None,
             deferred_requeues: None,

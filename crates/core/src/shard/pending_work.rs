@@ -116,9 +116,6 @@ impl Shard {
         if has_moved {
             self.resume_blocked_basic_gets(cx, id);
             self.queues.schedule_queue_at_slot(id, slot);
-            if self.queues.is_queue_expired(id, cx.now) {
-                self.expire_queue(cx, id);
-            }
         }
         self.queues.reset_queue_timer(id);
     }

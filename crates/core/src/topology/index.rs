@@ -40,7 +40,7 @@ pub(crate) enum BindingIndex {
     SingleDestination(Box<SingleDestinationIndex>),
 }
 
-/// A filter that excludes deleted destinations from routing.
+/// A filter that excludes deleted and closed destinations from routing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DestinationFilter<'a> {
     /// The topology's nodes, to look up deletions; `None` if no destination needs to be excluded.
@@ -51,8 +51,8 @@ impl<'a> DestinationFilter<'a> {
     /// Accepts every destination.
     pub(crate) const ACCEPT_ALL: Self = Self { nodes: None };
 
-    /// Accepts only destinations that are currently declared.
-    pub(crate) fn declared_destinations_only(nodes: &'a Slab<TopologyNode>) -> Self {
+    /// Accepts only destinations that are declared and not closed.
+    pub(crate) fn open_destinations_only(nodes: &'a Slab<TopologyNode>) -> Self {
         Self { nodes: Some(nodes) }
     }
 
@@ -63,7 +63,7 @@ impl<'a> DestinationFilter<'a> {
     #[inline]
     pub(crate) fn accepts_destination(self, slot: usize) -> bool {
         self.nodes
-            .is_none_or(|nodes| nodes.get(slot).is_some_and(TopologyNode::is_declared))
+            .is_none_or(|nodes| nodes.get(slot).is_some_and(TopologyNode::accepts_messages))
     }
 }
 

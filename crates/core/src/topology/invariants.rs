@@ -27,6 +27,9 @@ impl Topology {
             "each binding is found"
         );
 
+        let closed = self.nodes.iter().filter(|(_, node)| node.is_closed);
+        assert_eq!(closed.count(), self.removal.closed_queues);
+
         self.check_nodes();
         self.check_bindings();
         self.check_names();

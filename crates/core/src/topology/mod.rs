@@ -291,6 +291,7 @@ impl Topology {
 
     /// Removes a queue with the bindings to it.
     pub fn delete_queue(&mut self, id: QueueId) {
+        self.set_queue_closed(id, false);
         self.delete_node(Destination::Queue(id));
     }
 

@@ -26,6 +26,8 @@ pub(crate) struct TopologyNode {
     pub(crate) source_counts: Option<Box<SourceCounts>>,
     /// Whether the queue or exchange is deleted, but its bindings are not freed yet.
     pub(crate) is_deleted: bool,
+    /// Whether nothing is routed to the queue, because it is about to be deleted.
+    pub(crate) is_closed: bool,
     /// The number of outgoing bindings whose destination is deleted.
     pub(crate) dead_outgoing: usize,
     /// For a queue, the topology's generation when it or a binding to it last changed.
@@ -77,6 +79,7 @@ impl TopologyNode {
             incoming: DenseList::default(),
             source_counts: None,
             is_deleted: false,
+            is_closed: false,
             dead_outgoing: 0,
             changed_generation: 0,
         }
@@ -84,6 +87,10 @@ impl TopologyNode {
 
     pub(crate) fn is_declared(&self) -> bool {
         !self.is_deleted && !matches!(self.role, NodeRole::Undeclared)
+    }
+
+    pub(crate) fn accepts_messages(&self) -> bool {
+        self.is_declared() && !self.is_closed
     }
 
     /// Whether the node is undeclared, has no bindings and is not awaiting cleanup.

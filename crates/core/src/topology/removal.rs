@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use menzil_model::fact::{Binding, Destination};
-use menzil_model::{Map, Name};
+use menzil_model::{Map, Name, QueueId};
 
 use super::index::{BindingIndex, DestinationFilter};
 use super::node::{NodeRole, TopologyNode};
@@ -63,6 +63,8 @@ pub(super) struct PendingCleanup {
     pub(super) deleted_nodes: VecDeque<usize>,
     /// The number of bindings whose source or destination is deleted.
     pub(super) dead_bindings: usize,
+    /// The number of queues that are closed, but not deleted yet.
+    pub(super) closed_queues: usize,
     /// The earliest time of the next cleanup step.
     next_step_at: u64,
     disposer: Option<Disposer>,
@@ -159,10 +161,37 @@ impl Topology {
         last_freed_slot
     }
 
-    /// Returns the filter that excludes deleted destinations.
+    /// Closes or reopens a queue. A closed queue keeps its name and bindings, but routing treats it as deleted.
+    pub(crate) fn set_queue_closed(&mut self, id: QueueId, is_closed: bool) {
+        let Some(&slot) = self.node_slots.get(&Destination::Queue(id)) else {
+            return;
+        };
+        if let Some(node) = self.nodes.get_mut(slot)
+            && node.is_closed != is_closed
+        {
+            node.is_closed = is_closed;
+            if is_closed {
+                self.removal.closed_queues += 1;
+            } else {
+                self.removal.closed_queues -= 1;
+            }
+            self.record_change(slot);
+        }
+    }
+
+    /// Returns the slot of the named queue, unless it is closed.
+    #[inline]
+    pub(super) fn open_queue_slot(&self, name: &[u8]) -> Option<usize> {
+        let slot = *self.queue_names.get(name)?;
+        self.destination_filter()
+            .accepts_destination(slot)
+            .then_some(slot)
+    }
+
+    /// Returns the filter that excludes deleted and closed destinations.
     pub(super) fn destination_filter(&self) -> DestinationFilter<'_> {
-        if self.has_pending_cleanup() {
-            DestinationFilter::declared_destinations_only(&self.nodes)
+        if self.has_pending_cleanup() || self.removal.closed_queues > 0 {
+            DestinationFilter::open_destinations_only(&self.nodes)
         } else {
             DestinationFilter::ACCEPT_ALL
         }

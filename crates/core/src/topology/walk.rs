@@ -344,9 +344,9 @@ impl Topology {
         let mut has_match = false;
         if matches!(exchange.index, BindingIndex::Default) {
             for key in keys.iter() {
-                if let Some(slot) = self.queue_names.get(key) {
+                if let Some(slot) = self.open_queue_slot(key) {
                     has_match = true;
-                    self.add_reached_node(*slot, reached);
+                    self.add_reached_node(slot, reached);
                 }
             }
         } else if let Some(is_local) = is_local

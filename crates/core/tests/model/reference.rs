@@ -91,6 +91,8 @@ pub(crate) struct Queue {
     /// Deduplication keys, each with its time and whether it is durable.
     seen: Vec<(u8, u64, bool)>,
     used_at: u64,
+    /// Whether `x-expires` has passed, and the deletion waits for dead letters.
+    is_ending: bool,
     is_paused: bool,
     /// When the last delivery was due according to the rate.
     last_due: u64,
@@ -374,6 +376,7 @@ impl Host {
                     active: None,
                     seen: Vec::new(),
                     used_at: self.now,
+                    is_ending: false,
                     is_paused: false,
                     last_due: 0,
                     dying: VecDeque::new(),
@@ -581,6 +584,7 @@ impl Host {
     }
 
     fn route(&self, exchange: Exchange, key: &str) -> Vec<u8> {
+        let is_open = |queue: &u8| !self.queues[queue].is_ending;
         let bound = |to: Exchange, any_key: bool| {
             let all: BTreeSet<u8> = self
                 .bindings
@@ -588,6 +592,7 @@ impl Host {
                 .filter(move |one| one.0 == to)
                 .filter(|one| any_key || one.1.to_string() == key)
                 .map(|one| one.2)
+                .filter(is_open)
                 .collect();
             all.into_iter().collect::<Vec<u8>>()
         };
@@ -597,6 +602,7 @@ impl Host {
                 .keys()
                 .copied()
                 .filter(|one| format!("q{one}") == key)
+                .filter(is_open)
                 .collect(),
             Exchange::Fanout | Exchange::Slow => bound(exchange, true),
             Exchange::Direct => bound(exchange, false),
@@ -1020,31 +1026,36 @@ impl Host {
             Source::Delay(exchange) => self.send_due(exchange),
             Source::Rest(queue) => self.end_retry(queue),
             Source::Late => return self.time_out(),
-            Source::Lease(queue) => self.delete_expired_queue(queue),
+            Source::Lease(queue) => self.expire_queue(queue),
         }
         Ok(())
     }
 
-    fn expired_queues(&self) -> Vec<u8> {
-        let now = self.now;
-        let ended = |queue: &Queue| {
+    /// Returns the queues whose expiry can begin or finish, and reopens those that were used again.
+    fn expired_queues(&mut self) -> Vec<u8> {
+        let mut expired = Vec::new();
+        for (id, queue) in &mut self.queues {
             let lease = queue.settings.expires;
-            !queue.is_paused
+            let has_expired = !queue.is_paused
                 && queue.consumers.is_empty()
-                && queue.dying.is_empty()
-                && queue.stuck.is_empty()
-                && lease.is_some_and(|time| queue.used_at + time <= now)
-        };
-        self.queues
-            .iter()
-            .filter(|(_, one)| ended(one))
-            .map(|(id, _)| *id)
-            .collect()
+                && lease.is_some_and(|time| queue.used_at + time <= self.now);
+            queue.is_ending &= has_expired;
+            let has_letters = !queue.dying.is_empty() || !queue.stuck.is_empty();
+            if has_expired && !(queue.is_ending && has_letters) {
+                expired.push(*id);
+            }
+        }
+        expired
     }
 
-    fn delete_expired_queue(&mut self, queue: u8) {
-        self.queues.remove(&queue);
-        self.bindings.retain(|(_, _, to)| *to != queue);
+    fn expire_queue(&mut self, id: u8) {
+        let queue = self.queue(id);
+        if queue.dying.is_empty() && queue.stuck.is_empty() {
+            self.queues.remove(&id);
+            self.bindings.retain(|(_, _, to)| *to != id);
+        } else {
+            queue.is_ending = true;
+        }
     }
 
     /// Matches deliveries and expires messages, then returns the sources of pending work.
@@ -1056,6 +1067,7 @@ impl Host {
 
     /// Returns the sources of pending work.
     fn pending(&mut self) -> Vec<Source> {
+        let leases = self.expired_queues().into_iter().map(Source::Lease);
         let queues = &self.queues;
         self.dying
             .retain(|queue| queues.get(queue).is_some_and(|of| !of.dying.is_empty()));
@@ -1064,7 +1076,6 @@ impl Host {
         let due = self.due().into_iter().map(Source::Delay);
         let due_retries = self.due_retries().into_iter().map(Source::Rest);
         let late = (!self.late().is_empty()).then_some(Source::Late);
-        let leases = self.expired_queues().into_iter().map(Source::Lease);
         dying
             .chain(refused)
             .chain(due)

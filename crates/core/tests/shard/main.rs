@@ -18,6 +18,7 @@ mod dead_letters;
 mod deduplication;
 mod delays;
 mod due;
+mod ending_queues;
 mod fairness;
 mod fast_path;
 mod follower;

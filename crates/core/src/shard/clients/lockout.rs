@@ -268,8 +268,9 @@ impl Shard {
             Some(since) if needed_until > since => queue.unused_since = needed_until,
             // No client was refused since the queue's last use, so the queue has really expired.
             Some(since) if since == queue.unused_since => {
-                self.delete_queue(cx, id);
-                return;
+                if !self.try_defer_expiry(id) {
+                    self.delete_queue_now(cx, id);
+                }
             }
             Some(since) => {
                 // Clients were refused after the queue's last use, so the expiry period restarts

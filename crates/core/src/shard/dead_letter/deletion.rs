@@ -1,7 +1,8 @@
 //! Lets a queue move the dead letters that it has accepted before it is deleted.
 //!
 //! A consumer can reject a message and then disconnect or delete the queue, before that message has been read
-//! from disk. The queue then remains for as long as its [`EndingKind`] says.
+//! from disk. The queue then remains for as long as its [`EndingKind`] says. Nothing is routed to it meanwhile,
+//! because that would be confirmed and then deleted.
 
 use menzil_model::QueueId;
 
@@ -23,6 +24,8 @@ pub(super) struct Ending {
 enum EndingKind {
     /// The queue remains until all dead letters have left. A client can keep it meanwhile.
     AutoDelete,
+    /// The same after `x-expires`. The queue also waits for the messages whose TTL ended first.
+    Expired,
     /// Nobody can use the queue's name, so each dead letter is tried once, and passes any block.
     Exclusive,
     /// A client waits for the reply to `queue.delete`, so each dead letter is tried once.
@@ -43,7 +46,9 @@ impl Shard {
         let ending_queues = &self.dead_letter_state.ending_queues;
         ending_queues.iter().any(|(id, ending)| {
             let queue = self.queues.by_id.get(id);
-            queue.is_some_and(|queue| ending.has_untried_letters(queue))
+            // An expiry begins again by itself.
+            ending.kind != EndingKind::Expired
+                && queue.is_some_and(|queue| ending.has_untried_letters(queue))
         })
     }
 
@@ -74,6 +79,22 @@ impl Shard {
         }
         self.begin_ending(id, Ending { kind, end_number });
         true
+    }
+
+    /// Called when `x-expires` has passed. Returns true if [`Self::finish_deferred_deletion`] will delete the queue.
+    pub(crate) fn try_defer_expiry(&mut self, id: QueueId) -> bool {
+        let must_wait = self.queues.by_id.get(&id).is_some_and(|queue| {
+            let lease_end = queue.lease_end();
+            lease_end.is_some_and(|end| queue.owes_dead_letters(end))
+        });
+        if must_wait {
+            let ending = Ending {
+                kind: EndingKind::Expired,
+                end_number: u64::MAX,
+            };
+            self.begin_ending(id, ending);
+        }
+        must_wait
     }
 
     /// Called for an unconditional `queue.delete`. Returns true if the reply follows later, because the client may
@@ -119,7 +140,15 @@ impl Shard {
 
     fn begin_ending(&mut self, id: QueueId, ending: Ending) {
         self.dead_letter_state.ending_queues.insert(id, ending);
+        self.set_ending(id, true);
         self.queues.schedule_queue(id);
+    }
+
+    fn set_ending(&mut self, id: QueueId, is_ending: bool) {
+        self.topology.set_queue_closed(id, is_ending);
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.is_ending = is_ending;
+        }
     }
 
     fn ending_kind(&self, id: QueueId) -> Option<EndingKind> {
@@ -141,6 +170,9 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
+        if ending.kind == EndingKind::Expired {
+            return self.finish_deferred_expiry(cx, id);
+        }
         let is_paused = ending.kind == EndingKind::AutoDelete && queue.is_paused();
         if is_paused
             || (ending.kind != EndingKind::Requested && !queue.consumers.has_no_consumers())
@@ -158,10 +190,30 @@ impl Shard {
         }
     }
 
+    fn finish_deferred_expiry(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        match queue.lease_end() {
+            Some(end) if end <= cx.now => {
+                if !queue.owes_dead_letters(end) {
+                    // A lockout that has begun meanwhile still keeps the queue.
+                    self.cancel_deferred_deletion(id);
+                    self.expire_queue(cx, id);
+                }
+            }
+            _ => self.cancel_deferred_deletion(id),
+        }
+    }
+
     /// Keeps a queue that would have deleted itself, because it was declared again, consumed from or paused.
     pub(crate) fn cancel_deferred_deletion(&mut self, id: QueueId) {
-        if self.ending_kind(id) != Some(EndingKind::Requested) {
+        if self
+            .ending_kind(id)
+            .is_some_and(|kind| kind != EndingKind::Requested)
+        {
             self.dead_letter_state.ending_queues.remove(&id);
+            self.set_ending(id, false);
         }
     }
 

@@ -313,7 +313,7 @@ impl Traversal<'_, '_, '_> {
     /// Each has the slot of its queue.
     fn default_exchange_matches(&self) -> impl Iterator<Item = IndexedBinding> {
         self.keys.iter().filter_map(|key| {
-            let slot = *self.topology.queue_names.get(key)?;
+            let slot = self.topology.open_queue_slot(key)?;
             Some(IndexedBinding {
                 binding: slot,
                 node: slot,

@@ -469,7 +469,7 @@ impl Move {
             self.give_up(cluster, &late_connection_reason(node, late));
             return None;
         }
-        if !self.shard.await_deferred_deletions().await && !self.is_forced() {
+        if !self.shard.await_deferred_deletions(node).await && !self.is_forced() {
             self.shard.withdraw_move();
             self.give_up(cluster, DEFERRED_DELETION);
             return None;

@@ -6,16 +6,19 @@ use menzil_core::Shard;
 use tokio::time::{sleep, timeout};
 
 use super::ShardDriver;
+use crate::driver::Node;
 
 const WAIT_MAX: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl ShardDriver {
     /// Call it before a move or a stop, which would delete those dead letters. Returns whether all have been tried.
     #[doc(hidden)]
-    pub async fn await_deferred_deletions(&self) -> bool {
+    pub async fn await_deferred_deletions(&self, node: &Node) -> bool {
         let are_done = async {
             while self.inspect(Shard::has_deferred_deletions) {
+                // The shard's timer task ends when the stop begins.
+                self.with_batch(node, |batch, flush_list| batch.run_timers(flush_list));
                 sleep(POLL_INTERVAL).await;
             }
         };
