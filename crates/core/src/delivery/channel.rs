@@ -221,6 +221,8 @@ pub(crate) enum ChannelBlockReason {
         message_count: u32,
         nowait: bool,
     },
+    /// The deletion of a queue whose name the client declares. The declaration is the first queued request.
+    Declaration(QueueId),
 }
 
 /// A request in progress, and the channel's later requests that wait behind it.

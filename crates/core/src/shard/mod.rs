@@ -409,6 +409,9 @@ impl Shard {
         key: ChannelKey,
         request: Request,
     ) {
+        if let Request::QueueDeclare(declare) = &request {
+            self.block_until_deleted(key, &declare.queue);
+        }
         let Some(channel) = self.clients.channel_mut(key) else {
             // The channel was closed by an error. Drop requests that the client sent before it
             // knew.

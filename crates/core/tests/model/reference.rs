@@ -240,9 +240,8 @@ impl Host {
             Step::Delete { queue } | Step::Purge { queue } | Step::Get { queue, .. } => {
                 is_there(queue)
             }
-            Step::Bind { queue, .. }
-            | Step::Unbind { queue, .. }
-            | Step::SetPaused { queue, .. } => is_there(queue),
+            Step::Bind { queue, .. } => is_there(queue) && !self.queues[queue].is_ending,
+            Step::Unbind { queue, .. } | Step::SetPaused { queue, .. } => is_there(queue),
             Step::Consume { queue, tag, .. } => {
                 let is_known = |one: &Consumer| one.tag == tag.to_string();
                 is_there(queue)
@@ -1319,8 +1318,8 @@ impl Host {
                 .collect();
             stuck.sort_unstable();
             format!(
-                "{id} {stuck:?} {ready:?} {out:?} {resting:?} {:?} {dying:?}\n",
-                queue.seen
+                "{id} {stuck:?} {ready:?} {out:?} {resting:?} {:?} {dying:?} {}\n",
+                queue.seen, queue.is_ending
             )
         });
         let refused: Vec<_> = self

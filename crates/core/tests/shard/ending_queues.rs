@@ -1,9 +1,9 @@
 //! A queue moves the dead letters that it has accepted before it is deleted, and accepts nothing meanwhile.
 
-use menzil_core::{Command, QueueDeclare, Rejection, Request, ShardSettings};
+use menzil_core::{Command, QueueDeclare, Refusal, Rejection, Request, ShardSettings};
 use menzil_model::{DeliveryTag, Value};
 
-use crate::support::{World, arguments, key};
+use crate::support::{Seen, World, arguments, key};
 use crate::waiting_letters::REFUSES;
 
 #[test]
@@ -111,7 +111,7 @@ fn a_queue_that_deletes_itself_first_moves_its_dead_letters_or_counts_them() {
 }
 
 #[test]
-fn the_reply_to_a_deletion_follows_the_messages_that_its_client_has_rejected() {
+fn a_deletion_and_a_new_declaration_wait_for_the_messages_that_were_rejected() {
     let mut world = World::new();
     world.declare("dead");
     world.declare_dead_lettering("work", "dead", &[]);
@@ -130,17 +130,29 @@ fn the_reply_to_a_deletion_follows_the_messages_that_its_client_has_rejected() {
         if_empty: false,
         nowait: false,
     };
+    let mut commands: Vec<_> = rejections
+        .into_iter()
+        .chain([delete])
+        .map(|request| Command::Request { channel, request })
+        .collect();
+    // This declaration differs from the queue's, so it succeeds only after the deletion.
+    world.connect(2);
+    world.open(key(2, 1));
+    commands.push(Command::Request {
+        channel: key(2, 1),
+        request: declare_self_deleting(false),
+    });
     let mut effects = Vec::new();
-    for request in rejections.into_iter().chain([delete]) {
-        let command = Command::Request { channel, request };
+    for command in commands {
         world
             .shard
             .execute(world.now, command, &mut world.log, &mut effects);
     }
     assert!(world.shard.has_waiting_request(channel.connection));
     let replies = crate::support::seen(&world.answered(effects));
-    assert_eq!(replies.len(), 1, "{replies:?}");
-    assert!(world.shard.view_queue(b"work").is_none());
+    assert_eq!(replies.len(), 2, "{replies:?}");
+    world.publish("", "work", "new");
+    assert_eq!(world.drain("work"), ["new"]);
     assert_eq!(world.drain("dead"), ["1", "2"]);
 }
 
@@ -156,6 +168,13 @@ fn an_ending_queue_accepts_no_messages_until_it_is_declared_again() {
     reject_and_disconnect(&mut world, false, None);
     world.publish("", "work", "unroutable");
     assert_eq!(world.ready("work"), 0);
+    world.open(key(1, 2));
+    let mut passive = declare_self_deleting(false);
+    if let Request::QueueDeclare(declare) = &mut passive {
+        declare.passive = true;
+    }
+    let replies = world.request(key(1, 2), passive);
+    assert!(matches!(replies[..], [Seen::Refused(Refusal::NotFound(_))]));
 
     world.request(key(1, 1), declare_self_deleting(false));
     world.publish("", "work", "kept");

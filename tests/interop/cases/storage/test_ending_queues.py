@@ -1,4 +1,4 @@
-"""The messages that were rejected from an exclusive queue reach their dead-letter queue, whatever ends that queue."""
+"""Rejected messages reach their dead-letter queue whatever ends their queue, which takes no messages meanwhile."""
 
 import contextlib
 import signal
@@ -7,7 +7,7 @@ import pytest
 
 import rawamqp
 from cluster import WAIT_SECONDS, Cluster
-from conftest import dead_letters_to, ready_count
+from conftest import dead_letters_to, get_all, ready_count, settled_publish
 from support.backlogs import KIB, PERSISTENT, assert_arrive, consume, fill
 from support.cluster_traffic import move
 from support.polling import until
@@ -57,3 +57,34 @@ def test_a_move_waits_for_them():
         with rawamqp.Conn.open(successor.target()) as conn:
             conn.channel(1)
             assert_all_are_dead(conn)
+
+
+def test_a_queue_that_is_declared_at_once_after_its_deletion_is_a_new_one(tmp_path):
+    with contextlib.closing(Watched(tmp_path / "data", SETTINGS)) as node:
+        node.start()
+        conn, successor = node.amqp(), node.amqp(confirms=True)
+        reject_all(conn)
+        conn.send(1, "queue.delete", queue="work", nowait=True)
+        conn.close()
+        successor.call(1, "queue.declare", queue="work", durable=True)
+        settled_publish(successor, 1, "", "work", b"new", PERSISTENT)
+        assert_all_are_dead(successor)
+        assert [event.body for event in get_all(successor, 1, "work")] == [b"new"]
+
+
+def test_an_operator_cannot_move_messages_into_an_ending_queue(tmp_path):
+    refuses = {"x-overflow": "reject-publish"}
+    with contextlib.closing(Watched(tmp_path / "data")) as node:
+        node.start()
+        conn = node.amqp("source")
+        conn.call(1, "queue.declare", queue="dead", durable=True, arguments={"x-max-length": 0, **refuses})
+        conn.call(1, "queue.declare", queue="work", durable=True, auto_delete=True,
+                  arguments=dead_letters_to("dead", **refuses))
+        for queue in ("source", "work"):
+            fill(conn, queue, 1, KIB, PERSISTENT)
+        tag = conn.call(1, "basic.consume", queue="work").consumer_tag
+        conn.send(1, "basic.reject", delivery_tag=conn.expect(1, "basic.deliver").delivery_tag, requeue=False)
+        conn.call(1, "basic.cancel", consumer_tag=tag)
+        answer = node.api().request("POST", "/api/queues/%2F/source/move", {"to": "work"})
+        assert b"destination_deleted" in answer.body
+        assert ready_count(conn, 1, "source") == 1

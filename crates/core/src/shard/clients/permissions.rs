@@ -367,8 +367,9 @@ impl PermissionChecker<'_> {
             return check_any_permission(|right| self.check_queue_permission(&name, right));
         }
         self.check_queue_permission(&name, Configure)?;
-        let may_create_queue =
-            self.is_channel_blocked() || self.shard.queue_id(name.as_bytes()).is_none();
+        let may_create_queue = self.is_channel_blocked()
+            || self.shard.queue_id(name.as_bytes()).is_none()
+            || self.shard.queue_being_deleted(&name).is_some();
         if may_create_queue {
             for exchange in string_values_of_argument(&declare.arguments, b"x-dead-letter-exchange")
             {

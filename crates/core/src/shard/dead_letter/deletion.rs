@@ -4,7 +4,7 @@
 //! from disk. The queue then remains for as long as its [`EndingKind`] says. Nothing is routed to it meanwhile,
 //! because that would be confirmed and then deleted.
 
-use menzil_model::QueueId;
+use menzil_model::{Name, QueueId};
 
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{Channel, ChannelBlockReason};
@@ -151,9 +151,31 @@ impl Shard {
         }
     }
 
+    pub(crate) fn is_ending(&self, id: QueueId) -> bool {
+        self.ending_kind(id).is_some()
+    }
+
     fn ending_kind(&self, id: QueueId) -> Option<EndingKind> {
         let ending = self.dead_letter_state.ending_queues.get(&id)?;
         Some(ending.kind)
+    }
+
+    /// Returns the named queue if it is ending and no client can keep it.
+    pub(crate) fn queue_being_deleted(&self, name: &Name) -> Option<QueueId> {
+        let id = self.topology.queue(name.as_bytes())?;
+        let kind = self.ending_kind(id)?;
+        matches!(kind, EndingKind::Exclusive | EndingKind::Requested).then_some(id)
+    }
+
+    /// Makes a declaration wait if its name still belongs to a queue that is being deleted.
+    pub(crate) fn block_until_deleted(&mut self, key: ChannelKey, name: &Name) {
+        let channel = self.clients.channels.get(&key);
+        if channel.is_some_and(|channel| channel.blocked_requests.is_none())
+            && let Some(id) = self.queue_being_deleted(name)
+        {
+            self.clients
+                .block_channel(key, ChannelBlockReason::Declaration(id));
+        }
     }
 
     /// Whether the queue's dead letters must not wait for a block, because they would be deleted meanwhile.
@@ -173,9 +195,8 @@ impl Shard {
         if ending.kind == EndingKind::Expired {
             return self.finish_deferred_expiry(cx, id);
         }
-        let is_paused = ending.kind == EndingKind::AutoDelete && queue.is_paused();
-        if is_paused
-            || (ending.kind != EndingKind::Requested && !queue.consumers.has_no_consumers())
+        if ending.kind == EndingKind::AutoDelete
+            && (queue.is_paused() || !queue.consumers.has_no_consumers())
         {
             return self.cancel_deferred_deletion(id);
         }
@@ -210,7 +231,7 @@ impl Shard {
     pub(crate) fn cancel_deferred_deletion(&mut self, id: QueueId) {
         if self
             .ending_kind(id)
-            .is_some_and(|kind| kind != EndingKind::Requested)
+            .is_some_and(|kind| matches!(kind, EndingKind::AutoDelete | EndingKind::Expired))
         {
             self.dead_letter_state.ending_queues.remove(&id);
             self.set_ending(id, false);
@@ -235,10 +256,11 @@ impl Shard {
     /// Answers the clients that wait for a deletion that has now happened.
     pub(crate) fn end_deferred_deletion(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if self.dead_letter_state.ending_queues.remove(&id).is_some() {
-            self.resume_blocked_channels_if(
-                cx,
-                |_, reason| matches!(reason, ChannelBlockReason::Deletion { queue, .. } if *queue == id),
-            );
+            self.resume_blocked_channels_if(cx, |_, reason| match reason {
+                ChannelBlockReason::Deletion { queue, .. }
+                | ChannelBlockReason::Declaration(queue) => *queue == id,
+                ChannelBlockReason::Get { .. } | ChannelBlockReason::Replay(_) => false,
+            });
         }
     }
 }

@@ -58,6 +58,15 @@ impl Shard {
         }
     }
 
+    /// Like [`Shard::find_queue_by_exact_name`], but a queue that will get no more messages is not found.
+    fn find_open_queue(&self, key: ChannelKey, name: Name) -> Result<(QueueId, Name), Refusal> {
+        let (id, name) = self.find_queue_by_exact_name(key, name)?;
+        if self.is_ending(id) {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        }
+        Ok((id, name))
+    }
+
     /// Looks up a queue by name. This includes the queues of MQTT shared subscriptions, which the
     /// default exchange does not route to.
     pub(crate) fn queue_id(&self, name: &[u8]) -> Option<QueueId> {
@@ -84,7 +93,7 @@ impl Shard {
 
         let first_new_id = self.next_queue;
         let (id, name) = if declare.passive {
-            self.find_queue_by_exact_name(key, declare.queue)?
+            self.find_open_queue(key, declare.queue)?
         } else {
             let (id, name) = self.declare_queue_non_passive(cx, key, declare)?;
             self.cancel_deferred_deletion(id);

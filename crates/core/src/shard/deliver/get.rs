@@ -369,6 +369,7 @@ impl Shard {
                 continue;
             };
 
+            let has_begun = !matches!(blocked.reason, ChannelBlockReason::Declaration(_));
             match blocked.reason {
                 ChannelBlockReason::Get { queue, no_ack } => {
                     self.answer_basic_get(cx, key, queue, no_ack);
@@ -381,11 +382,13 @@ impl Shard {
                     let reply = Reply::QueueDeleteOk { message_count };
                     cx.send_reply(key, nowait, self.topology_index, reply);
                 }
-                ChannelBlockReason::Replay(_) => {}
+                ChannelBlockReason::Replay(_) | ChannelBlockReason::Declaration(_) => {}
             }
             // The request that blocked the channel counts as executed only now. After a change of
             // leader, the count of executed requests determines where the client continues.
-            self.count_request(cx.log, key, NO_METHOD);
+            if has_begun {
+                self.count_request(cx.log, key, NO_METHOD);
+            }
             for request in blocked.queued {
                 self.execute_or_defer_request(cx, key, request);
             }

@@ -182,7 +182,9 @@ impl Shard {
                 // The replay has completed, so its channel is no longer blocked.
                 self.resume_blocked_channels_if(cx, |_, reason| match reason {
                     ChannelBlockReason::Replay(replay_id) => *replay_id == id,
-                    ChannelBlockReason::Get { .. } | ChannelBlockReason::Deletion { .. } => false,
+                    ChannelBlockReason::Get { .. }
+                    | ChannelBlockReason::Deletion { .. }
+                    | ChannelBlockReason::Declaration(_) => false,
                 });
             }
         }

@@ -26,7 +26,7 @@ impl Shard {
         if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
-        let (id, name) = self.find_queue_by_exact_name(key, name)?;
+        let (id, name) = self.find_open_queue(key, name)?;
         let is_shared_subscription = self
             .queues
             .by_id

@@ -168,6 +168,7 @@ impl Predictor<'_, '_> {
             .queues
             .by_id
             .get_or_copy(&id)
+            .filter(|queue| !queue.is_ending)
             .ok_or(TransferError::TargetDeleted)?;
         self.check_predictable(queue, arrival)?;
         let outcome = match queue.role {
