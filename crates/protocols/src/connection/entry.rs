@@ -35,7 +35,7 @@ use menzil_node::driver::Node;
 use tokio::time::{Sleep, sleep, timeout};
 
 use self::downstream::Downstream;
-use self::memory::{Forwarding, MemoryUsage};
+use self::memory::{BufferedBytes, Forwarding, MemoryUsage};
 use self::upstream::{Stage, Upstream};
 use self::wait::LeaderWait;
 use super::closing::{self, RemainingInput};
@@ -358,7 +358,10 @@ impl ResumableTunnel {
         let has_read_output = self.forward_output(cx, state, now_ms);
         let has_read_input = self.forward_input(cx, state, now_ms);
         self.report_delayed_input();
-        let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
+        let buffered_bytes = BufferedBytes {
+            input: self.upstream.buffered_bytes(),
+            output: self.downstream.buffered_bytes(),
+        };
         let forwarding = self.forwarding();
         self.memory.set_buffered_bytes(
             &state.node,

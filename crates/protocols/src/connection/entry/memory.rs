@@ -7,8 +7,8 @@
 //! continue, because an incomplete message is freed only after its rest has arrived. Above the
 //! whole limit, a tunnel that grows beyond 1 MiB is closed.
 //!
-//! The input of a blocked client stays in its tunnel for as long as the block lasts. Near the memory
-//! watermark, such tunnels are closed until all relays together fit in a tenth of it.
+//! The input of a blocked client stays in its tunnel for as long as the block lasts. While memory is
+//! short, such tunnels are closed until all relays together fit in a tenth of the watermark.
 
 use std::sync::atomic::Ordering;
 
@@ -29,6 +29,8 @@ const CLOSE_BYTES: u64 = 1 << 20;
 const THROTTLE_INTERVAL_MS: u64 = 100;
 /// Near the watermark, the relays may keep this fraction of it for clients that make no progress.
 const WATERMARK_DIVISOR: u64 = 10;
+/// A new leader takes up to this multiple of the input: the relay sends it again, and then reads more.
+const LEADER_COPIES: u64 = 3;
 /// A tunnel is stuck after its leader has read nothing for this long.
 const UNREAD_MS_MAX: u64 = 2000;
 /// A tunnel is also stuck if its size has not changed for this long. Unused buffers are freed sooner.
@@ -41,6 +43,13 @@ pub(super) enum Forwarding {
     AwaitsLeader,
     HasUnsentInput,
     Complete,
+}
+
+/// What one tunnel holds in each direction.
+#[derive(Clone, Copy)]
+pub(super) struct BufferedBytes {
+    pub(super) input: usize,
+    pub(super) output: usize,
 }
 
 /// The memory that one tunnel holds, and the state of its throttle.
@@ -63,14 +72,18 @@ impl MemoryUsage {
         &mut self,
         node: &Node,
         registration: &mut Registration,
-        bytes: usize,
+        buffered: BufferedBytes,
         forwarding: Forwarding,
         now_ms: u64,
     ) -> Result<(), End> {
-        let bytes = bytes as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
+        let bytes =
+            (buffered.input + buffered.output) as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
         let node_bytes = registration.set_bytes(bytes);
-        if self.is_stuck(bytes, forwarding, now_ms) && are_relays_large(node, node_bytes) {
-            if node.alarms.is_memory_near_limit() {
+        // Output that waits for a slow consumer is no sign of a block.
+        let is_stuck =
+            self.is_stuck(bytes, forwarding, now_ms) && buffered.input as u64 > THROTTLE_BYTES;
+        if is_stuck && are_relays_large(node, node_bytes) {
+            if lacks_room_to_lead(node, node_bytes) {
                 return Err(end_stuck_tunnel(node, registration, bytes));
             }
             self.was_stuck = true;
@@ -156,6 +169,13 @@ fn are_relays_large(node: &Node, node_bytes: u64) -> bool {
     let watermark = node.alarms.usage().memory_limit;
     // A watermark of 0 is a way to block publishers.
     watermark > 0 && node_bytes > watermark / WATERMARK_DIVISOR
+}
+
+/// Whether memory is short, or would be if this node became the leader of its relays' clients.
+fn lacks_room_to_lead(node: &Node, node_bytes: u64) -> bool {
+    let usage = node.alarms.usage();
+    node.alarms.is_memory_near_limit()
+        || usage.memory_used + LEADER_COPIES * node_bytes > usage.memory_limit
 }
 
 fn end_stuck_tunnel(node: &Node, registration: &Registration, bytes: u64) -> End {
