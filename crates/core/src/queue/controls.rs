@@ -4,14 +4,9 @@
 //! Invariant: whatever takes an entry for a client checks [`Queue::allows_delivery`] before, and
 //! calls [`Queue::charge_delivery_rate`] after. The fast paths skip a queue that has a control.
 
-use menzil_model::{Fact, Name, QueueId};
-
 use super::rate::DeliverySchedule;
 use super::retry_limit::RetryLimit;
 use super::{Queue, Settings};
-
-/// The section of the metadata records (`Fact::Catalogued`) that store pauses.
-const PAUSE_SECTION: &str = "queue-paused";
 
 /// A control that can keep messages in a queue although consumers have capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,59 +224,5 @@ impl Queue {
     #[inline]
     fn schedule_mut(&mut self) -> Option<&mut DeliverySchedule> {
         self.controls.as_mut()?.schedule.as_mut()
-    }
-}
-
-/// The fact that a queue was paused or resumed. It is stored as metadata, so that a standby of an
-/// earlier release can still read the journal.
-#[derive(Clone, Copy)]
-pub(crate) struct PauseChange {
-    pub(crate) queue: QueueId,
-    pub(crate) is_paused: bool,
-}
-
-impl PauseChange {
-    /// An upper bound on the size of the fact in a checkpoint.
-    pub(crate) const CHECKPOINT_BYTES: u64 = 64;
-
-    pub(crate) fn paused(queue: QueueId) -> Self {
-        Self {
-            queue,
-            is_paused: true,
-        }
-    }
-
-    pub(crate) fn to_fact(self) -> Fact {
-        Fact::Catalogued {
-            section: Name::from(PAUSE_SECTION),
-            key: vec![Name::truncated_from(self.queue.0.to_string().as_bytes())],
-            value: self.is_paused.then(|| "true".into()),
-        }
-    }
-
-    pub(crate) fn from_fact(fact: &Fact) -> Option<Self> {
-        let Fact::Catalogued {
-            section,
-            key,
-            value,
-        } = fact
-        else {
-            return None;
-        };
-        Self::from_metadata(section, key, value.as_deref())
-    }
-
-    pub(crate) fn from_metadata(
-        section: &Name,
-        key: &[Name],
-        value: Option<&[u8]>,
-    ) -> Option<Self> {
-        if section.as_bytes() != PAUSE_SECTION.as_bytes() {
-            return None;
-        }
-        Some(Self {
-            queue: QueueId(key.first()?.to_string().parse().ok()?),
-            is_paused: value.is_some(),
-        })
     }
 }

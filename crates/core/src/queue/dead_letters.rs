@@ -58,6 +58,8 @@ pub enum DeadLetterWait {
     Route,
     /// Their retry loop would outgrow the disk.
     LoopLimit,
+    /// A target has no room, and the queue's deletion waits for that.
+    Deletion,
 }
 
 /// The next entry to dead-letter.
@@ -220,7 +222,7 @@ impl PendingDeadLetters {
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
         let (retried_target, number, entry) = match self.wait_lists.next_due_retry(now) {
             Some((target, number)) => (Some(target), number, self.refused.get(&number)),
-            None if self.wait_lists.is_reading_from_disk() || self.wait_lists.is_full() => {
+            None if self.wait_lists.is_reading_from_disk() || !self.can_try_more() => {
                 return None;
             }
             None => (
@@ -235,6 +237,13 @@ impl PendingDeadLetters {
             number,
             retried_target,
         })
+    }
+
+    /// Whether another entry may be tried. In a limited retry loop, the messages on a later round must be found
+    /// behind all that wait for their first, unless memory is short.
+    fn can_try_more(&self) -> bool {
+        !self.wait_lists.is_full()
+            || (self.loop_limit.has_applied() && self.wait_lists.lowered_count_max.is_none())
     }
 
     /// Returns the target queues that this dead letter must wait for to stay in order. The result

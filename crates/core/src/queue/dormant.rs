@@ -238,6 +238,7 @@ impl Queue {
             owner: _,
             has_exclusive_consumer: _,
             is_ending: _,
+            is_ending_stored: _,
             controls: _,
             lag: _,
         } = self;

@@ -4,6 +4,11 @@
 //! as far as the loop has shrunk. One also passes after each pause, so that a worker that has recovered
 //! finds something to acknowledge.
 
+use menzil_model::Message;
+
+/// Less than any new `x-death` entry. On later rounds, only the names in `x-last-death-*` change the size.
+const FIRST_ROUND_BYTES_MIN: u64 = 64;
+
 const PAUSE_MS: u64 = 5000;
 
 /// Each acknowledgement lets the loop grow by this much, up to the maximum. Without it, a recovered worker would
@@ -45,4 +50,9 @@ impl LoopLimit {
         self.pause_ends_at = Some(now + PAUSE_MS);
         passes
     }
+}
+
+/// Whether dead-lettering has given the message a new `x-death` entry.
+pub(crate) fn is_first_round(message: &Message, dead_letter: &Message) -> bool {
+    dead_letter.total_bytes() > message.total_bytes() + FIRST_ROUND_BYTES_MIN
 }

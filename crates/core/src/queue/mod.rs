@@ -20,6 +20,7 @@ mod deadlines;
 mod deduplication_key;
 mod deduplication_window;
 mod dormant;
+mod flags;
 mod groups;
 mod history;
 mod index;
@@ -71,7 +72,6 @@ pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::MessageMemory;
 pub use controls::DeliveryControl;
-pub(crate) use controls::PauseChange;
 pub use counters::QueueCounters;
 pub use dead_letters::DeadLetterWait;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
@@ -80,6 +80,7 @@ pub(crate) use deduplication_window::{
     DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows,
 };
 pub(crate) use dormant::DormantSession;
+pub(crate) use flags::{FlagChange, QueueFlag};
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
@@ -89,6 +90,7 @@ pub(crate) use index::{
 };
 pub(crate) use item::{LoadedItem, QueueItem};
 pub(crate) use lag::ConsumerLag;
+pub(crate) use loop_limit::is_first_round;
 pub(crate) use order::{
     DeliveryOrder, first_sequence_at_time, mqtt_session_sequence, time_of_sequence,
 };
@@ -155,6 +157,8 @@ pub(crate) struct Queue {
     pub(crate) has_exclusive_consumer: bool,
     /// Whether the queue will be deleted as soon as its dead letters have left.
     pub(crate) is_ending: bool,
+    /// Whether the journal records that.
+    pub(crate) is_ending_stored: bool,
     /// Entries that wait to be dead-lettered.
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Deliveries whose requeue was requested but is not carried out yet, in order.
@@ -212,6 +216,7 @@ impl Queue {
                 .map(|header| Box::new(MessageGroups::new(header))),
             has_exclusive_consumer: false,
             is_ending: false,
+            is_ending_stored: false,
             pending_dead_letters: None,
             annotations: None,
             deferred_requeues: None,
@@ -376,7 +381,10 @@ impl Queue {
     /// Completes recovery. Entries that the journal marks as possibly delivered will be flagged as
     /// redelivered.
     pub(crate) fn finish_recovery(&mut self, now: u64) {
-        self.unused_since = now;
+        self.unused_since = match self.settings.expires {
+            Some(period) if self.is_ending => now.saturating_sub(period),
+            _ => now,
+        };
         self.restart_delivery_schedule(now);
         // If a stream was truncated completely, the journal records of its messages may be gone, so
         // continue numbering from its first offset.
@@ -489,7 +497,9 @@ impl Queue {
     pub(crate) fn dead_letter_wait(&self) -> Option<DeadLetterWait> {
         let pending = self.pending_dead_letters.as_deref()?;
         let settings = self.settings.dead_letters.as_deref()?;
-        pending.wait_reason(settings.at_least_once)
+        let delays_deletion = self.is_ending && !pending.are_all_untried();
+        let reason = pending.wait_reason(settings.at_least_once);
+        reason.or(delays_deletion.then_some(DeadLetterWait::Deletion))
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.

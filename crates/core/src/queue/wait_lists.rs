@@ -104,6 +104,14 @@ impl RefusedMessageLists {
         first.is_some_and(|first| *first < sequence)
     }
 
+    /// Returns the target queues that the message waits for.
+    pub(crate) fn awaited_queues(&self, sequence: Sequence) -> impl Iterator<Item = QueueId> {
+        let pairs_of_message = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
+        self.waiting_messages
+            .range(pairs_of_message)
+            .map(|(_, target)| *target)
+    }
+
     /// Makes the message wait for exactly these target queues; an empty slice removes it. A queue
     /// that had no waiting messages is retried at `retry_at`.
     pub(crate) fn set_queues_to_wait_for(
@@ -112,11 +120,8 @@ impl RefusedMessageLists {
         queues: &[QueueId],
         retry_at: u64,
     ) {
-        let pairs_of_message = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
         let obsolete: Vec<QueueId> = self
-            .waiting_messages
-            .range(pairs_of_message)
-            .map(|(_, target)| *target)
+            .awaited_queues(sequence)
             .filter(|target| !queues.contains(target))
             .collect();
         for target in obsolete {

@@ -23,7 +23,7 @@ use super::{NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 use crate::mqtt::RetainedSource;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
-use crate::queue::{PauseChange, Queue, RemovedEntryCounter, single_range};
+use crate::queue::{FlagChange, Queue, QueueFlag, RemovedEntryCounter, single_range};
 use crate::statistics::Counters;
 
 impl Shard {
@@ -223,8 +223,11 @@ impl Shard {
         if resume::is_resume_section(section) {
             return self.apply_resume_fact(value.unwrap_or_default());
         }
-        if let Some(change) = PauseChange::from_metadata(section, key, value) {
-            return self.apply_pause_change(change);
+        if let Some(change) = FlagChange::from_metadata(section, key, value) {
+            return match change.flag {
+                QueueFlag::Paused => self.apply_pause_change(change.queue, change.is_set),
+                QueueFlag::Ending => self.apply_ending_change(change.queue, change.is_set),
+            };
         }
         if let Some((source, topic)) = RetainedSource::from_metadata(section, key, value) {
             return self.sessions.retained.set_source(topic, source);

@@ -27,7 +27,7 @@ use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock};
 use crate::queue::{
-    ArrivalTimes, DeduplicationSnapshot, IndexPageContent, PauseChange, Queue, QueueItem,
+    ArrivalTimes, DeduplicationSnapshot, IndexPageContent, Queue, QueueFlag, QueueItem,
 };
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
@@ -106,6 +106,7 @@ struct QueueSnapshot {
     annotations: BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
     is_paused: bool,
+    is_ending: bool,
 }
 
 impl Frozen {
@@ -226,6 +227,7 @@ impl QueueSnapshot {
         Some(Self {
             definition: queue.definition.clone(),
             is_paused: queue.is_paused(),
+            is_ending: queue.is_ending_stored,
             next: Sequence(queue.next_sequence),
             watermarks: queue.watermarks.journaled_watermarks().collect(),
             pages,
@@ -262,7 +264,10 @@ impl QueueSnapshot {
         }
 
         if self.is_paused {
-            sink(&PauseChange::paused(queue).to_fact());
+            sink(&QueueFlag::Paused.to_fact(queue, true));
+        }
+        if self.is_ending {
+            sink(&QueueFlag::Ending.to_fact(queue, true));
         }
         write_sequences(queue, self.next, self.watermarks, sink);
         write_entries(queue, &self.pages, &self.decoded, page_entries, sink);

@@ -32,7 +32,8 @@ use crate::headers::{
 };
 use crate::memory::SlotIndex;
 use crate::queue::{
-    DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow, Queue, single_range,
+    DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow, Queue, is_first_round,
+    single_range,
 };
 use crate::topology::Targets;
 use pending::RETRY_DELAY_MS;
@@ -270,6 +271,10 @@ impl Shard {
             return DeadLetterResult::Done;
         };
 
+        // Every retry loop includes a rejection, because other cycles are dropped.
+        let is_rejected = reason == DeadLetterReason::Rejected;
+        let begins_loop = is_rejected && is_first_round(message, &publish.message);
+
         // To preserve order, a dead letter waits behind earlier ones that the same targets have
         // refused.
         let recipients: SmallVec<[QueueId; 4]> = publish.recipients().collect();
@@ -283,7 +288,10 @@ impl Shard {
                 return DeadLetterResult::Preceded;
             }
             let blocking = pending_letters.blocking_target_queues(attempt, &recipients);
-            if !blocking.is_empty() {
+            // A worker may give up only after several rounds, so a limited loop drains only if those go first.
+            let goes_first =
+                is_rejected && !begins_loop && pending_letters.loop_limit.has_applied();
+            if !blocking.is_empty() && !goes_first {
                 return DeadLetterResult::Refused(blocking);
             }
         }
@@ -294,12 +302,8 @@ impl Shard {
                 return DeadLetterResult::Refused(blocked);
             }
         }
-        // Every retry loop includes a rejection, because other cycles are dropped.
-        let begins_round = reason == DeadLetterReason::Rejected
-            && publish.message.total_bytes() > message.total_bytes();
         if rules.waits_for_block
-            && !rules.is_temporary
-            && begins_round
+            && begins_loop
             && let Some(loop_bytes) = self.measure_outgrowing_loop(id, &publish.targets)
             && let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id)
             && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()

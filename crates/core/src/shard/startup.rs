@@ -76,6 +76,9 @@ impl Shard {
                 if !queue.holds_delayed_messages() {
                     queue.finish_recovery(cx.now);
                 }
+                if queue.is_ending_stored {
+                    self.resume_deferred_deletion(id);
+                }
             }
         }
     }

@@ -1268,7 +1268,9 @@ impl Host {
             queue.active = None;
             queue.last_due = now;
             queue.seen.retain(|one| one.2);
-            queue.used_at = now;
+            if !queue.is_ending {
+                queue.used_at = now;
+            }
         }
         // Requeued messages count against the limits again, unless they have expired.
         for queue in self.due_retries() {

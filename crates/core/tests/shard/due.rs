@@ -1,10 +1,11 @@
 //! Delayed messages that a queue refuses when they are due wait for room and arrive exactly once.
 
 use crate::delays::{delay, delayed};
+use crate::sessions::{Clients, lasting};
 use crate::stores::check_references;
 use crate::support::{Seen, World, arguments, key, name};
 use bytes::Bytes;
-use menzil_core::{Effect, ExchangeBind, Output, Request, ShardSettings};
+use menzil_core::{Effect, ExchangeBind, Output, QueueBind, Request, ShardSettings};
 use menzil_model::{Properties, Sequence, Table, Value};
 use proptest::prelude::*;
 
@@ -494,4 +495,47 @@ fn a_message_for_a_queue_lost_in_a_crash_does_not_go_to_a_new_queue() {
     world.tick(5000);
     assert_eq!(world.drain("stranger"), Vec::<String>::new());
     assert_eq!(world.drain("full"), ["first", "m"]);
+}
+
+#[test]
+fn a_refused_message_still_reaches_its_only_queue_after_an_unbind() {
+    let mut world = behind_a_delay(ShardSettings::default());
+    for body in ["1", "2", "3"] {
+        publish(&mut world, "k", 10, body);
+    }
+    world.tick(10);
+    let binding = QueueBind {
+        queue: name("q"),
+        exchange: name("x"),
+        routing_key: name("k"),
+        nowait: false,
+        arguments: Table::empty(),
+    };
+    world.request(key(1, 1), Request::QueueUnbind(binding));
+    world.tick(5000);
+    assert_eq!(world.drain("q"), ["1", "2", "3"]);
+}
+
+#[test]
+fn a_full_queue_does_not_delay_an_mqtt_subscriber() {
+    let mut clients = Clients::new();
+    clients.connect(2, lasting());
+    clients.subscribe(2, "k", 1);
+    let world = &mut clients.world;
+    limited(world, "full", 1);
+    world.publish("", "full", "first");
+    delayed(world, "direct");
+    world.bind("full", "x", "k");
+    let binding = ExchangeBind {
+        destination: name("amq.topic"),
+        source: name("x"),
+        routing_key: name("k"),
+        nowait: false,
+        arguments: Table::empty(),
+    };
+    world.request(key(1, 1), Request::ExchangeBind(binding));
+    publish(world, "k", 10, "due");
+    assert_eq!(clients.pass(10).len(), 1);
+    assert_eq!(clients.world.drain("full"), ["first", "due"]);
+    assert_eq!(waiting(&clients.world), (0, 0));
 }

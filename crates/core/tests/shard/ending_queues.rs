@@ -1,10 +1,12 @@
 //! A queue moves the dead letters that it has accepted before it is deleted, and accepts nothing meanwhile.
 
-use menzil_core::{Command, QueueDeclare, Refusal, Rejection, Request, ShardSettings};
+use menzil_core::{
+    Command, DeadLetterWait, QueueDeclare, Refusal, Rejection, Request, ShardSettings,
+};
 use menzil_model::{DeliveryTag, Value};
 
 use crate::support::{Seen, World, arguments, key};
-use crate::waiting_letters::REFUSES;
+use crate::waiting_letters::{REFUSES, RESTARTS};
 
 #[test]
 fn a_queue_expires_only_after_its_expired_messages_have_left() {
@@ -126,7 +128,7 @@ fn a_deletion_and_a_new_declaration_wait_for_the_messages_that_were_rejected() {
     });
     let delete = Request::QueueDelete {
         queue: crate::support::name("work"),
-        if_unused: false,
+        if_unused: true,
         if_empty: false,
         nowait: false,
     };
@@ -195,9 +197,38 @@ fn an_expired_queue_accepts_no_messages_until_it_is_used_again() {
     world.reject(key(1, 1), tag);
     world.tick(1000);
     world.publish("", "work", "unroutable");
+    world.restart();
+    world.publish("", "work", "unroutable");
     assert_eq!(world.ready("work"), 0);
 
     assert!(world.take("work", true).is_none());
     world.publish("", "work", "kept");
     assert_eq!(world.ready("work"), 1);
+}
+
+#[test]
+fn a_restart_continues_a_deletion_unless_it_was_cancelled() {
+    for (how, is_cancelled) in RESTARTS
+        .into_iter()
+        .flat_map(|how| [(how, false), (how, true)])
+    {
+        let mut world = World::with(ShardSettings {
+            credit_bytes: 1 << 30,
+            ..ShardSettings::default()
+        });
+        world.checks_each = false;
+        let length = ("x-max-length", Value::I32(600));
+        world.declare_with("dead", true, arguments(&[length, REFUSES]));
+        reject_and_disconnect(&mut world, false, None);
+        if is_cancelled {
+            world.request(key(1, 1), declare_self_deleting(false));
+        }
+        world.restart_by(how);
+        world.publish("", "work", "new");
+        assert_eq!(world.ready("work"), u64::from(is_cancelled), "{how:?}");
+        let wait = world.shard.view_queue(b"work").unwrap().dead_letter_wait;
+        assert_eq!(wait == Some(DeadLetterWait::Deletion), !is_cancelled);
+        assert_eq!(world.drain("dead").len(), 1000);
+        assert_eq!(world.shard.view_queue(b"work").is_some(), is_cancelled);
+    }
 }

@@ -17,16 +17,16 @@ const AT_LEAST_ONCE: (&str, Value<'_>) = (
 
 /// The kind of restart.
 #[derive(Clone, Copy, Debug)]
-enum Restart {
+pub(crate) enum Restart {
     Crash,
     CleanStop,
     Checkpoint,
 }
 
-const RESTARTS: [Restart; 3] = [Restart::Crash, Restart::CleanStop, Restart::Checkpoint];
+pub(crate) const RESTARTS: [Restart; 3] = [Restart::Crash, Restart::CleanStop, Restart::Checkpoint];
 
 impl World {
-    fn restart_by(&mut self, how: Restart) {
+    pub(crate) fn restart_by(&mut self, how: Restart) {
         match how {
             Restart::Crash => self.restart(),
             Restart::CleanStop => {

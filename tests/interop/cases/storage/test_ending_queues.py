@@ -88,3 +88,38 @@ def test_an_operator_cannot_move_messages_into_an_ending_queue(tmp_path):
         answer = node.api().request("POST", "/api/queues/%2F/source/move", {"to": "work"})
         assert b"destination_deleted" in answer.body
         assert ready_count(conn, 1, "source") == 1
+
+
+@pytest.mark.parametrize("options", [{"auto_delete": True}, {}], ids=["auto-delete", "expired"])
+def test_a_deletion_continues_on_later_leaders(options):
+    refuses = {"x-overflow": "reject-publish"}
+    expires = {} if options else {"x-expires": 2000}
+
+    def is_routable(node):
+        with rawamqp.Conn.open(node.target()) as conn:
+            conn.channel(1)
+            conn.call(1, "confirm.select")
+            conn.publish(1, "", "work", b"", mandatory=True)
+            return conn.expect(1, "basic.return", "basic.ack", timeout=WAIT_SECONDS).name == "basic.ack"
+
+    with Cluster(3) as cluster:
+        second, third = cluster.followers()
+        with rawamqp.Conn.open(cluster.leader().target()) as conn:
+            conn.channel(1)
+            conn.call(1, "queue.declare", queue="dead", durable=True, arguments={"x-max-length": 1, **refuses})
+            fill(conn, "dead", 1, KIB, PERSISTENT)
+            conn.send(1, "queue.declare", queue="work", durable=True, nowait=True, **options,
+                      arguments=dead_letters_to("dead", **refuses, **expires))
+            conn.call(1, "basic.consume", queue="work")
+            fill(conn, "work", 1, KIB, PERSISTENT)
+            conn.send(1, "basic.reject", delivery_tag=conn.expect(1, "basic.deliver").delivery_tag, requeue=False)
+        until(lambda: not is_routable(third), "the deletion to begin")
+        move("/", second)
+        assert not is_routable(third)
+        second.kill()
+        cluster.leader()
+        assert not is_routable(third)
+        with rawamqp.Conn.open(third.target()) as conn:
+            conn.channel(1)
+            assert_arrive(consume(conn, "dead", 2), [0, 0], KIB)
+        until(lambda: [queue["name"] for queue in third.api("GET", "queues")] == ["dead"], "the deletion")

@@ -48,6 +48,13 @@ pub(super) fn explain_wait(queue: &QueueView) -> Option<Explanation> {
                 "Create the missing exchange, queue or binding, and they continue by themselves"
                     .to_owned(),
         },
+        DeadLetterWait::Deletion => Explanation {
+            cause: "It has expired or lost its last consumer, so it gets no new messages, and will be \
+                    deleted when its dead letters have left"
+                .to_owned(),
+            remedy: "Make room in its dead-letter queue. To keep the queue, declare it again or pause it"
+                .to_owned(),
+        },
         DeadLetterWait::LoopLimit => Explanation {
             cause: "Its rejected messages wait because the headers that they gain in their retry \
                     loop would fill the disk"

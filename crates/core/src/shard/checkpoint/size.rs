@@ -2,7 +2,7 @@
 
 use super::{QUEUES_PER_SCAN, QueueSnapshot};
 use crate::mqtt::session_checkpoint_bytes;
-use crate::queue::{DormantSession, PauseChange, Queue};
+use crate::queue::{DormantSession, FlagChange, Queue};
 use crate::shard::Shard;
 
 /// The checkpoint size of one deduplication key.
@@ -133,5 +133,5 @@ fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
         + session
         + stream
         + queue.annotation_bytes()
-        + PauseChange::CHECKPOINT_BYTES * u64::from(queue.is_paused())
+        + FlagChange::CHECKPOINT_BYTES * u64::from(queue.is_paused() || queue.is_ending_stored)
 }

@@ -8,7 +8,7 @@ use menzil_model::{Name, QueueId};
 
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{Channel, ChannelBlockReason};
-use crate::queue::Queue;
+use crate::queue::{Queue, QueueFlag};
 use crate::shard::replication::resume::PENDING_OWNER;
 use crate::shard::{DiscardReason, Shard};
 
@@ -30,6 +30,12 @@ enum EndingKind {
     Exclusive,
     /// A client waits for the reply to `queue.delete`, so each dead letter is tried once.
     Requested,
+}
+
+impl EndingKind {
+    fn can_be_cancelled(self) -> bool {
+        matches!(self, Self::AutoDelete | Self::Expired)
+    }
 }
 
 impl Ending {
@@ -97,7 +103,7 @@ impl Shard {
         must_wait
     }
 
-    /// Called for an unconditional `queue.delete`. Returns true if the reply follows later, because the client may
+    /// Called for `queue.delete`. Returns true if the reply follows later, because the client may
     /// just have rejected messages. Dead letters that already wait for a target do not delay it.
     pub(crate) fn try_defer_requested_deletion(
         &mut self,
@@ -164,7 +170,7 @@ impl Shard {
     pub(crate) fn queue_being_deleted(&self, name: &Name) -> Option<QueueId> {
         let id = self.topology.queue(name.as_bytes())?;
         let kind = self.ending_kind(id)?;
-        matches!(kind, EndingKind::Exclusive | EndingKind::Requested).then_some(id)
+        (!kind.can_be_cancelled()).then_some(id)
     }
 
     /// Makes a declaration wait if its name still belongs to a queue that is being deleted.
@@ -192,48 +198,89 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        if ending.kind == EndingKind::Expired {
-            return self.finish_deferred_expiry(cx, id);
-        }
-        if ending.kind == EndingKind::AutoDelete
-            && (queue.is_paused() || !queue.consumers.has_no_consumers())
-        {
-            return self.cancel_deferred_deletion(id);
-        }
-        let must_wait = ending.has_untried_letters(queue)
-            || (ending.kind == EndingKind::AutoDelete
-                && queue
-                    .pending_dead_letters
-                    .as_deref()
-                    .is_some_and(|letters| letters.has_any_before(ending.end_number)));
-        if !must_wait {
+        let (is_kept, must_wait) = match ending.kind {
+            EndingKind::AutoDelete => {
+                let pending_letters = queue.pending_dead_letters.as_deref();
+                (
+                    queue.is_paused() || !queue.consumers.has_no_consumers(),
+                    pending_letters
+                        .is_some_and(|letters| letters.has_any_before(ending.end_number)),
+                )
+            }
+            EndingKind::Expired => match queue.lease_end() {
+                Some(end) => (end > cx.now, queue.owes_dead_letters(end)),
+                None => (true, false),
+            },
+            EndingKind::Exclusive | EndingKind::Requested => {
+                (false, ending.has_untried_letters(queue))
+            }
+        };
+        if is_kept {
+            self.cancel_deferred_deletion(cx, id);
+        } else if !must_wait {
             self.delete_queue_now(cx, id);
+        } else if ending.kind.can_be_cancelled() {
+            self.store_ending(cx, id);
         }
     }
 
-    fn finish_deferred_expiry(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    /// Stores that a queue is ending once a dead letter has been refused. By then, its dead letters are stored too,
+    /// and the wait can be long.
+    fn store_ending(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        match queue.lease_end() {
-            Some(end) if end <= cx.now => {
-                if !queue.owes_dead_letters(end) {
-                    // A lockout that has begun meanwhile still keeps the queue.
-                    self.cancel_deferred_deletion(id);
-                    self.expire_queue(cx, id);
-                }
-            }
-            _ => self.cancel_deferred_deletion(id),
+        let pending_letters = queue.pending_dead_letters.as_deref();
+        if !queue.is_ending_stored
+            && queue.is_durable()
+            && pending_letters.is_some_and(|letters| !letters.are_all_untried())
+            && !self.is_below_feature_level_3()
+            && cx.log.may_grow(0)
+        {
+            let durable = true;
+            self.journal_and_apply(cx, QueueFlag::Ending.to_fact(id, true), durable);
         }
     }
 
+    pub(crate) fn apply_ending_change(&mut self, id: QueueId, is_ending: bool) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.is_ending_stored = is_ending;
+        }
+        self.set_ending(id, is_ending);
+    }
+
+    /// Continues a stored deletion after a restart or a change of leader.
+    pub(crate) fn resume_deferred_deletion(&mut self, id: QueueId) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        let kind = if queue.definition.auto_delete {
+            EndingKind::AutoDelete
+        } else {
+            EndingKind::Expired
+        };
+        let end_number = u64::MAX;
+        self.begin_ending(id, Ending { kind, end_number });
+    }
+
     /// Keeps a queue that would have deleted itself, because it was declared again, consumed from or paused.
-    pub(crate) fn cancel_deferred_deletion(&mut self, id: QueueId) {
-        if self
+    pub(crate) fn cancel_deferred_deletion(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        if !self
             .ending_kind(id)
-            .is_some_and(|kind| matches!(kind, EndingKind::AutoDelete | EndingKind::Expired))
+            .is_some_and(EndingKind::can_be_cancelled)
         {
-            self.dead_letter_state.ending_queues.remove(&id);
+            return;
+        }
+        self.dead_letter_state.ending_queues.remove(&id);
+        if self
+            .queues
+            .by_id
+            .get(&id)
+            .is_some_and(|queue| queue.is_ending_stored)
+        {
+            let durable = true;
+            self.journal_and_apply(cx, QueueFlag::Ending.to_fact(id, false), durable);
+        } else {
             self.set_ending(id, false);
         }
     }

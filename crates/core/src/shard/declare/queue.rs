@@ -96,7 +96,7 @@ impl Shard {
             self.find_open_queue(key, declare.queue)?
         } else {
             let (id, name) = self.declare_queue_non_passive(cx, key, declare)?;
-            self.cancel_deferred_deletion(id);
+            self.cancel_deferred_deletion(cx, id);
             (id, name)
         };
         self.queues.counters.queues_declared += 1;
@@ -232,7 +232,7 @@ impl Shard {
                 }
                 let ready = queue.message_count();
                 self.audit_queue_deletion(cx, key.connection, id);
-                if !if_empty && !if_unused && self.try_defer_requested_deletion(key, id, nowait) {
+                if !if_empty && self.try_defer_requested_deletion(key, id, nowait) {
                     return Ok(());
                 }
                 (saturating_u32(ready), self.remove_queue(cx, id))

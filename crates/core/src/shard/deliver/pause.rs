@@ -2,8 +2,10 @@
 //!
 //! Invariant: a paused queue neither expires nor is deleted with its last consumer.
 
+use menzil_model::QueueId;
+
 use crate::api::{Context, Effects, Log};
-use crate::queue::PauseChange;
+use crate::queue::QueueFlag;
 use crate::shard::Shard;
 
 /// Why a queue was not paused or resumed.
@@ -49,19 +51,15 @@ impl Shard {
 
         queue.unused_since = now;
         let mut cx = Context { now, log, effects };
-        let change = PauseChange {
-            queue: id,
-            is_paused,
-        };
-        self.journal_and_apply(&mut cx, change.to_fact(), durable);
+        self.journal_and_apply(&mut cx, QueueFlag::Paused.to_fact(id, is_paused), durable);
         self.queues.schedule_queue(id);
         self.process_pending_work(&mut cx);
         Ok(())
     }
 
-    pub(crate) fn apply_pause_change(&mut self, change: PauseChange) {
-        if let Some(queue) = self.queues.by_id.get_mut(&change.queue) {
-            queue.set_paused(change.is_paused);
+    pub(crate) fn apply_pause_change(&mut self, id: QueueId, is_paused: bool) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.set_paused(is_paused);
             // A cached route records whether its queues allow the fast path.
             self.topology.invalidate_routes();
         }

@@ -261,10 +261,14 @@ impl Shard {
         let route = self.with_router(|router, targets| {
             router.route_delayed_message(store_id, item.durable, message, targets)
         });
-        let Some(route) = route else {
+        let Some(mut route) = route else {
             self.drop_unroutable_delayed(cx, store_id, item, message);
             return DelayedRoutingResult::Removed;
         };
+        if route.publish.has_no_recipients() {
+            // A message that was due before its queues were unbound still belongs to them.
+            route.publish.targets = self.queues.awaited_target_queues(store_id, item.sequence);
+        }
         if route.publish.has_no_recipients() && !route.publish.retain {
             self.drop_unroutable_delayed(cx, store_id, item, message);
             // Viewers (subscriptions of the HTTP API) get a copy, but do not count as recipients.
@@ -300,11 +304,11 @@ impl Shard {
         message: &Message,
         mut route: DelayedMessageRoute,
     ) -> DelayedRoutingResult {
-        let target_count = route.publish.targets.len();
+        let recipient_count = route.publish.recipient_count();
         let mut remaining_queues =
             self.queues
                 .take_blocked_target_queues(store_id, item.sequence, &mut route);
-        let waits_for_blocked_queues = route.atomic || route.publish.targets.is_empty();
+        let waits_for_blocked_queues = route.atomic || route.publish.has_no_recipients();
         if !remaining_queues.is_empty() && waits_for_blocked_queues {
             return DelayedRoutingResult::Refused(remaining_queues);
         }
@@ -325,7 +329,7 @@ impl Shard {
         // Routing to only some queues writes the message twice: once for the queues that accept it,
         // and once in the store for the retry.
         let cannot_route_partly = route.atomic
-            || remaining_queues.len() == target_count
+            || remaining_queues.len() as u64 == recipient_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
         if !remaining_queues.is_empty() && cannot_route_partly {
@@ -543,6 +547,18 @@ impl Queues {
             .extract_if(.., |target| {
                 refused_lists.has_earlier_waiting_message(*target, sequence)
             })
+            .collect()
+    }
+
+    /// Returns the queues that have refused a due message and still exist.
+    fn awaited_target_queues(&self, store_id: QueueId, sequence: Sequence) -> Vec<QueueId> {
+        let store = self.by_id.get(&store_id);
+        let lists = store.and_then(|store| store.refused_messages.as_deref());
+        let awaited = lists
+            .into_iter()
+            .flat_map(|lists| lists.awaited_queues(sequence));
+        awaited
+            .filter(|id| self.by_id.get(id).is_some_and(|queue| !queue.is_ending))
             .collect()
     }
 

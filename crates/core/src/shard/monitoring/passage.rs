@@ -10,7 +10,7 @@ use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
 use super::stall::{StallCredit, StallLimit};
 use crate::api::Log;
-use crate::queue::DeadLetterSettings;
+use crate::queue::{DeadLetterSettings, Queue};
 use crate::shard::Shard;
 use crate::shard::dead_letter::is_temporary;
 
@@ -393,9 +393,16 @@ impl Shard {
         }
         let queue = self.queues.by_id.get(&source)?;
         let measure = |id| Measurement::of(&self.queues.by_id, id);
-        let returns_them =
-            |id: &QueueId| !measure(*id).has_consumer && self.routable_dead_letters(*id).is_some();
-        if !stage.blocks_weight(queue.index.len() * ROUND_WEIGHT_BYTES)
+        let returns_them = |id: &QueueId| {
+            let has_ttl = |target: &Queue| target.settings.message_ttl.is_some();
+            self.routable_dead_letters(*id).is_some()
+                && (*id == source
+                    || measure(*id).has_consumer
+                    || self.queues.by_id.get(id).is_some_and(has_ttl))
+        };
+        // Nothing returns to an ending queue.
+        if queue.is_ending
+            || !stage.blocks_weight(queue.index.len() * ROUND_WEIGHT_BYTES)
             || !targets.iter().any(returns_them)
         {
             return None;

@@ -109,11 +109,16 @@ impl Host {
     }
 
     fn targets_of(&self, one: &Waiting) -> Vec<u8> {
-        let Some(left) = &one.left else {
-            return self.route(one.exchange, &one.letter.key);
-        };
-        let all = self.queues.keys().copied();
-        all.filter(|id| left.contains(&self.queues[id].number))
+        if one.left.is_none() {
+            let routed = self.route(one.exchange, &one.letter.key);
+            if !routed.is_empty() {
+                return routed;
+            }
+        }
+        let left = one.left.as_ref().unwrap_or(&one.lines);
+        let open = self.queues.iter().filter(|(_, queue)| !queue.is_ending);
+        open.filter(|(_, queue)| left.contains(&queue.number))
+            .map(|(id, _)| *id)
             .collect()
     }
 

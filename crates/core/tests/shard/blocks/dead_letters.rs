@@ -1,5 +1,7 @@
 //! How dead letters and delayed messages meet a blocked backlog.
 
+use std::collections::BTreeSet;
+
 use menzil_core::{
     Body, DeadLetterWait, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request, Stage,
 };
@@ -547,25 +549,25 @@ fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() 
     let mut world = world_with(&[], Pressure::default());
     world.declare_dead_lettering("work", "wait", &[]);
     world.declare_dead_lettering("wait", "work", &[("x-message-ttl", Value::I32(100))]);
-    world.fill("", "work", &vec!["x".repeat(100); COUNT as usize]);
+    let bodies: Vec<_> = (0..COUNT).map(|number| format!("{number:100}")).collect();
+    world.fill("", "work", &bodies);
     world.shard.set_pressure(Pressure {
         disk: Stage::Blocking {
             headroom_bytes: 1 << 20,
         },
         ..LOW_DISK
     });
-    let mut rejected_count = 0;
+    let mut rejected = BTreeSet::new();
+    let mut returned = BTreeSet::new();
     for _ in 0..60 {
-        while let Some((tag, _)) = world.take("work", false) {
+        while let Some((tag, letter)) = world.take("work", false) {
             world.reject(key(1, 1), tag);
-            rejected_count += 1;
+            returned.extend(rejected.replace(letter.body));
         }
         world.tick(1000);
     }
-    assert!(
-        (COUNT + 1..COUNT + 20).contains(&rejected_count),
-        "{rejected_count}"
-    );
+    assert_eq!(rejected.len() as u64, COUNT);
+    assert!((1..20).contains(&returned.len()), "{}", returned.len());
 
     let view = world.shard.view_queue(b"work").unwrap();
     assert_eq!(view.dead_letter_wait, Some(DeadLetterWait::LoopLimit));
@@ -577,6 +579,67 @@ fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() 
         world.tick_until_still();
     }
     assert_eq!(taken_count, COUNT);
+}
+
+/// Rejects 10,000 messages of `work` with little disk space, and returns whether the loop limit then applies.
+fn is_limited_as_loop(
+    is_durable: bool,
+    target: &str,
+    target_settings: &[(&str, Value<'_>)],
+) -> bool {
+    let mut world = world_with(&[], Pressure::default());
+    let settings = arguments(&[
+        ("x-dead-letter-exchange", Value::LongString(b"")),
+        (
+            "x-dead-letter-routing-key",
+            Value::LongString(target.as_bytes()),
+        ),
+    ]);
+    world.declare_with("work", is_durable, settings);
+    world.declare_dead_lettering("other", "work", target_settings);
+    world.fill("", "work", &vec![String::new(); 10_000]);
+    world.shard.set_pressure(LOW_DISK);
+    let (tag, _) = world.take("work", false).unwrap();
+    world.reject(key(1, 1), tag);
+    let view = world.shard.view_queue(b"work").unwrap();
+    view.dead_letter_wait == Some(DeadLetterWait::LoopLimit)
+}
+
+#[test]
+fn the_loop_limit_applies_only_if_the_messages_can_return() {
+    let ttl = [("x-message-ttl", Value::I32(100))];
+    assert!(is_limited_as_loop(true, "work", &[]));
+    assert!(is_limited_as_loop(false, "other", &ttl));
+    assert!(!is_limited_as_loop(true, "other", &[]));
+}
+
+#[test]
+fn a_limited_retry_loop_drains_if_its_worker_gives_up_at_the_third_attempt() {
+    // More than a wait list holds.
+    const COUNT: usize = 66_000;
+    let mut world = world_with(&[], Pressure::default());
+    world.declare_dead_lettering("work", "wait", &[]);
+    world.declare_dead_lettering("wait", "work", &[("x-message-ttl", Value::I32(100))]);
+    let bodies: Vec<_> = (0..COUNT).map(|number| number.to_string()).collect();
+    world.fill("", "work", &bodies);
+    world.shard.set_pressure(LOW_DISK);
+    let mut attempts = vec![0; COUNT];
+    for _ in 0..15 {
+        while let Some((tag, letter)) = world.take("work", false) {
+            let attempt = &mut attempts[letter.body.parse::<usize>().unwrap()];
+            *attempt += 1;
+            if *attempt < 3 {
+                world.reject(key(1, 1), tag);
+            } else {
+                world.ack(key(1, 1), tag);
+            }
+        }
+        world.tick(1000);
+        world.tick_until_still();
+    }
+    let finished_count = attempts.iter().filter(|count| **count == 3).count();
+    assert!((100..COUNT).contains(&finished_count), "{finished_count}");
+    assert!(attempts.is_sorted_by(|earlier, later| earlier >= later));
 }
 
 #[test]

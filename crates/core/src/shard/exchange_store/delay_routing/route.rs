@@ -55,7 +55,12 @@ impl Router<'_> {
         let queues = if is_partly_routed {
             let queues = metadata.pending_target_queues();
             queues
-                .filter(|id| self.queues.by_id.contains_key(id))
+                .filter(|id| {
+                    self.queues
+                        .by_id
+                        .get(id)
+                        .is_some_and(|queue| !queue.is_ending)
+                })
                 .collect()
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;

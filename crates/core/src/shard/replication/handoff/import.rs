@@ -405,7 +405,9 @@ impl<'a> Importer<'a> {
             watermarks.end,
         );
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
-        queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
+        if !queue.is_ending {
+            queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
+        }
         queue.replace_arrivals(&moved.arrival_times);
         queue.reset_counters();
         import_dead_letters(queue, moved);

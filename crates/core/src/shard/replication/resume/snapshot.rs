@@ -10,7 +10,7 @@ use menzil_model::fact::{Binding, Destination};
 use super::ResumeState;
 use super::change::ResumeChange;
 use crate::api::Log;
-use crate::queue::{PauseChange, Queue, QueueRole};
+use crate::queue::{Queue, QueueFlag, QueueRole};
 use crate::shard::Shard;
 
 /// The number of batches between two attempts to start a table that did not fit on the disk.
@@ -128,7 +128,7 @@ impl Shard {
                 definition.clone(),
             )));
             if queue.is_paused() {
-                let fact = PauseChange::paused(definition.id).to_fact();
+                let fact = QueueFlag::Paused.to_fact(definition.id, true);
                 changes.push(ResumeChange::TransientFact(fact));
             }
             if definition.auto_delete && !queue.consumers.has_no_consumers() {

@@ -16,7 +16,7 @@ use super::change::ResumeChange;
 use super::record::{ClientRecord, affects_clean_session};
 use super::retained::RetainedState;
 use crate::api::resume::ClientId;
-use crate::queue::PauseChange;
+use crate::queue::{FlagChange, QueueFlag};
 
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
 const OBJECT_BYTES: usize = 384;
@@ -166,10 +166,10 @@ impl ResumeTable {
             Fact::Unbound(binding) => self.bindings.remove(binding),
             Fact::Session { session, change } => self.apply_session_change(session, &change),
             Fact::Catalogued { .. } => {
-                if let Some(change) = PauseChange::from_fact(&fact)
+                if let Some(change) = FlagChange::from_pause_fact(&fact)
                     && let Some(queue) = self.queues.get_mut(&change.queue)
                 {
-                    queue.is_paused = change.is_paused;
+                    queue.is_paused = change.is_set;
                 }
             }
             _ => {}
@@ -262,7 +262,7 @@ impl ResumeTable {
         let paused = self.queues.iter().filter(|(_, queue)| queue.is_paused);
         exchanges
             .chain(queues.map(Fact::QueueDeclared))
-            .chain(paused.map(|(id, _)| PauseChange::paused(*id).to_fact()))
+            .chain(paused.map(|(id, _)| QueueFlag::Paused.to_fact(*id, true)))
             .chain(self.bindings.iter().cloned().map(Fact::Bound))
     }
 

@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 use super::change::ResumeChange;
 use super::record::affects_clean_session;
 use crate::api::{ChannelKey, Log};
-use crate::queue::PauseChange;
+use crate::queue::FlagChange;
 use crate::routing::Route;
 use crate::shard::Shard;
 
@@ -27,7 +27,7 @@ impl Shard {
                     | Fact::QueueDeleted { .. }
                     | Fact::Bound(_)
                     | Fact::Unbound(_)
-            ) || PauseChange::from_fact(part).is_some();
+            ) || FlagChange::from_pause_fact(part).is_some();
             if is_topology || self.changes_recorded_session(part) {
                 let change = ResumeChange::TransientFact(part.clone());
                 index = index.max(self.resumption.record_change(log, change));
