@@ -69,7 +69,7 @@ def test_a_queue_that_is_declared_at_once_after_its_deletion_is_a_new_one(tmp_pa
         successor.call(1, "queue.declare", queue="work", durable=True)
         settled_publish(successor, 1, "", "work", b"new", PERSISTENT)
         assert_all_are_dead(successor)
-        assert [event.body for event in get_all(successor, 1, "work")] == [b"new"]
+        assert get_all(successor, 1, "work") == [b"new"]
 
 
 def test_an_operator_cannot_move_messages_into_an_ending_queue(tmp_path):
