@@ -142,6 +142,10 @@ fn close_for_limit(node: &Node, connection: &ConnectionHandle, text: &'static st
 /// long as a backlog blocks it.
 fn reserve_held_input(node: &Node, connection: &ConnectionHandle) -> bool {
     let mut bytes = connection.assembling_bytes.load(Ordering::Relaxed);
+    // The unread input of a forwarded client is in this node's memory, and not in a socket.
+    if let Some(substream) = connection.substream() {
+        bytes += substream.buffered_bytes() as u64;
+    }
     if let Some(shard) = connection.shard() {
         bytes += shard.inspect(|shard| shard.transaction_bytes(connection.id));
     }

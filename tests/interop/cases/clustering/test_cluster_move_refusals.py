@@ -138,6 +138,28 @@ def test_messages_that_would_be_deleted_with_a_closed_connection_prevent_a_move(
         until(lambda: cluster.leader() is not leader, "the move")
 
 
+@pytest.mark.parametrize("is_local", [True, False])
+def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move_until_it_is_empty(is_local):
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        leader.api("PUT", "policies/%2F/slow", {"pattern": "^source$", "definition": {"delivery-rate": "1/m"}})
+        with rawamqp.Conn.open(other.target()) as conn:
+            conn.channel(1)
+            conn.call(1, "queue.declare", queue="source", auto_delete=True)
+            conn.call(1, "queue.declare", queue="target", durable=True)
+            for _ in range(COUNT):
+                conn.publish(1, "", "source", b"kept")
+            uri = "amqp://" if is_local else f"amqp://guest:guest@{other.host}:{other.port}"
+            leader.api("PUT", "parameters/shovel/%2F/s", {"value": {
+                "src-uri": uri, "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "target"}})
+            until(lambda: conn.call(1, "queue.declare", queue="source", passive=True).consumer_count, "the shovel")
+            assert "in queue 'source' would be lost" in leader.ctl("move_leader", other.name, code=REFUSED)
+
+            leader.api("DELETE", "policies/%2F/slow")
+            until(lambda: conn.call(1, "queue.declare", queue="target", passive=True).message_count == COUNT, "all messages")
+            move("/", other)
+
+
 def test_a_forced_command_counts_the_messages_of_temporary_queues():
     with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]

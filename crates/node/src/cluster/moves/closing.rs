@@ -59,8 +59,25 @@ pub(super) async fn finish_input(
         return Err(UNFINISHED_REQUEST.to_owned());
     }
     // The links stop first, because they can use connections to this virtual host.
+    let sources = empty_queues(node, shard, |_| true, &is_forced).await?;
+    run_blocking(shard, move |shard| shard.begin_loss_count(&sources)).await;
     let _ = timeout(LINKS_TIMEOUT, shard.stop_links()).await;
+    let lost_with_links = run_blocking(shard, ShardDriver::end_loss_count).await;
 
+    let queues = empty_queues(node, shard, survives, &is_forced).await?;
+    let lost_count = close_subscribers(shard, survives, queues).await;
+    close_connections(shard, survives).await;
+    shard.publisher_pause.end();
+    Ok(lost_with_links + lost_count)
+}
+
+/// Returns the temporary queues once they are empty. If they are not in time, it fails unless the move is forced.
+async fn empty_queues(
+    node: &Node,
+    shard: &Arc<ShardDriver>,
+    survives: Survives,
+    is_forced: &impl Fn() -> bool,
+) -> Result<Vec<TemporaryQueue>, String> {
     let time_limit = if is_forced() {
         FORCED_BACKLOG_TIMEOUT
     } else {
@@ -72,10 +89,7 @@ pub(super) async fn finish_input(
     {
         return Err(backlog_reason(node, queue));
     }
-    let lost_count = close_subscribers(shard, survives, queues).await;
-    close_connections(shard, survives).await;
-    shard.publisher_pause.end();
-    Ok(lost_count)
+    Ok(queues)
 }
 
 /// Returns a temporary queue whose oldest message is not consumed in time, unless the move is

@@ -33,8 +33,6 @@ const WATERMARK_DIVISOR: u64 = 10;
 const LEADER_COPIES: u64 = 3;
 /// A tunnel is stuck after its leader has read nothing for this long.
 const UNREAD_MS_MAX: u64 = 2000;
-/// A tunnel is also stuck if its size has not changed for this long. Unused buffers are freed sooner.
-const UNCHANGED_MS_MAX: u64 = 12_000;
 const STUCK_CHECK_INTERVAL_MS: u64 = 1000;
 
 /// Whether the leader takes a tunnel's input.
@@ -60,7 +58,7 @@ pub(super) struct MemoryUsage {
     /// Bytes that were read in the current interval.
     read_bytes: u64,
     interval_end_ms: u64,
-    /// When the size last changed, the client was last read, or the tunnel last lacked a leader.
+    /// When the size last changed, the client was last read, or no input waited for a leader to read it.
     progressed_at_ms: u64,
     /// Whether the tunnel has been stuck while the node's relays were large, and has not become small or been read since.
     was_stuck: bool,
@@ -110,16 +108,13 @@ impl MemoryUsage {
 
     /// Whether the tunnel is large and has made no progress. `bytes` is its present size.
     fn is_stuck(&mut self, bytes: u64, forwarding: Forwarding, now_ms: u64) -> bool {
-        if bytes != self.bytes || forwarding == Forwarding::AwaitsLeader {
+        // The leader limits the input that it has taken, and knows whether the client is blocked.
+        if bytes != self.bytes || forwarding != Forwarding::HasUnsentInput {
             self.progressed_at_ms = now_ms;
         }
-        let wait_ms_max = match forwarding {
-            Forwarding::HasUnsentInput => UNREAD_MS_MAX,
-            Forwarding::AwaitsLeader | Forwarding::Complete => UNCHANGED_MS_MAX,
-        };
         let is_large = bytes > THROTTLE_BYTES;
         self.was_stuck &= is_large;
-        is_large && now_ms.saturating_sub(self.progressed_at_ms) >= wait_ms_max
+        is_large && now_ms.saturating_sub(self.progressed_at_ms) >= UNREAD_MS_MAX
     }
 
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
@@ -209,8 +204,7 @@ mod tests {
         assert!(!memory.is_stuck(BYTES, Forwarding::AwaitsLeader, 90_000));
         assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 91_000));
         assert!(memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 92_000));
-        assert!(!memory.is_stuck(BYTES, Forwarding::Complete, 100_000));
-        assert!(memory.is_stuck(BYTES, Forwarding::Complete, 102_000));
+        assert!(!memory.is_stuck(BYTES, Forwarding::Complete, 102_000));
         assert!(memory.allows_read(102_000, true));
         memory.was_stuck = true;
         assert!(!memory.allows_read(102_000, true));

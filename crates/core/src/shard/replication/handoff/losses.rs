@@ -8,6 +8,7 @@ use menzil_model::{ConnectionId, Message, Name, QueueId, Sequence};
 
 use super::HandoffExport;
 use super::state::{HandoffState, MovedQueue};
+use crate::SessionOwner;
 use crate::queue::Queue;
 use crate::shard::Shard;
 
@@ -44,16 +45,23 @@ impl LossCounter {
 }
 
 impl Shard {
-    /// Returns the queues that are deleted if the broker closes these connections.
+    /// Returns the queues that are deleted if the broker closes these connections, and those of shovels,
+    /// federation links and bridges, which never move.
     #[doc(hidden)]
     pub fn temporary_queues(&self, closed: &BTreeSet<ConnectionId>) -> Vec<TemporaryQueue> {
-        if closed.is_empty() {
-            return Vec::new();
-        }
+        let channels = self.clients.channels.iter();
+        let links = channels.filter(|(_, channel)| channel.link_source.is_some());
+        let mut closed = closed.clone();
+        closed.extend(links.map(|(key, _)| key.connection));
+        let bridge = SessionOwner::bridge().encode();
         let describe = |queue: &Queue| {
             let connections = self.connections_keeping(queue);
-            let is_deleted =
-                !connections.is_empty() && connections.iter().all(|id| closed.contains(id));
+            let is_bridge = queue
+                .role
+                .session()
+                .is_some_and(|session| session.user == bridge);
+            let is_deleted = !connections.is_empty()
+                && (is_bridge || connections.iter().all(|id| closed.contains(id)));
             is_deleted.then(|| TemporaryQueue {
                 id: queue.definition.id,
                 name: queue.definition.name.clone(),
@@ -99,7 +107,7 @@ impl Shard {
                 .map(|client| client.connection)
                 .collect();
         }
-        if !queue.definition.auto_delete {
+        if !queue.definition.auto_delete || queue.is_paused() {
             return Vec::new();
         }
         let consumers = &self.clients.consumers;
