@@ -43,6 +43,15 @@ pub enum Warning {
         /// The queue.
         queue: Name,
     },
+    /// A queue with a dead-letter exchange was deleted with messages that an earlier leader had delivered. A
+    /// rejection of such a delivery has no effect.
+    #[doc(hidden)]
+    DeletedWithEarlierDeliveries {
+        /// The queue.
+        queue: Name,
+        /// The number of all its messages.
+        count: u64,
+    },
 }
 
 /// Warnings that the server has not logged yet. Warnings over the limit are dropped.

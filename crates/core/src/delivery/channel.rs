@@ -273,10 +273,6 @@ impl Channel {
         DeliveryTag(self.last_tag)
     }
 
-    pub(crate) fn has_had_deliveries(&self) -> bool {
-        self.last_tag > 0
-    }
-
     /// Whether this is an AMQP 1.0 link with a `max-message-size`. A larger message ends the link.
     #[inline]
     pub(crate) fn has_size_limit(&self) -> bool {

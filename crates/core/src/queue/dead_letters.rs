@@ -118,12 +118,6 @@ impl PendingDeadLetters {
         self.first_untried_number < number && !self.untried.is_empty() && !self.wait_lists.is_full()
     }
 
-    /// Whether an entry with a lower insertion number is still pending.
-    pub(crate) fn has_any_before(&self, number: u64) -> bool {
-        let first_refused = self.refused.keys().next().map(|first| first.0);
-        first_refused.unwrap_or(self.first_untried_number) < number && self.len() > 0
-    }
-
     pub(crate) fn are_all_untried(&self) -> bool {
         self.refused.is_empty()
     }

@@ -211,6 +211,12 @@ impl QueueIndex {
             .min()
     }
 
+    /// Whether the oldest entry may have been delivered before a crash.
+    pub(crate) fn begins_with_recovered_delivery(&self) -> bool {
+        let oldest = self.oldest_sequence_in_memory();
+        oldest.is_some_and(|sequence| self.delivered_before_crash.was_delivered(sequence))
+    }
+
     /// Returns the number of unacknowledged entries.
     pub(crate) fn unsettled_count(&self) -> u64 {
         self.unacked.len()

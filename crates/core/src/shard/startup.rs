@@ -77,7 +77,7 @@ impl Shard {
                     queue.finish_recovery(cx.now);
                 }
                 if queue.is_ending_stored {
-                    self.resume_deferred_deletion(id);
+                    self.resume_deferred_deletion(cx.now, id);
                 }
             }
         }

@@ -400,6 +400,22 @@ fn unacknowledged_messages_count_with_their_properties() {
 }
 
 #[test]
+fn the_earlier_size_counts_sooner_if_the_measurement_begins_near_the_alarm() {
+    let mut world = world_with(&["q"], Pressure::default());
+    feed(&mut world, "q", 1600);
+    world.shard.set_pressure(Pressure {
+        disk: Stage::Blocking {
+            headroom_bytes: 64 << 20,
+        },
+        ..LOW_DISK
+    });
+    feed(&mut world, "q", 40);
+    assert!(blocked(&mut world).is_empty());
+    feed(&mut world, "q", 40);
+    assert_eq!(blocked(&mut world), ["queue 'q'"]);
+}
+
+#[test]
 fn later_causes_get_less_of_the_headroom() {
     let mut world = world_with(&["first", "second"], LOW_DISK);
     let counts = ["first", "second"].map(|queue| {

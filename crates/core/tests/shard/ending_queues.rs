@@ -232,3 +232,41 @@ fn a_restart_continues_a_deletion_unless_it_was_cancelled() {
         assert_eq!(world.shard.view_queue(b"work").is_some(), is_cancelled);
     }
 }
+
+#[test]
+fn an_auto_delete_queue_also_waits_for_expired_messages_that_are_not_pending_yet() {
+    let mut world = World::new();
+    world.checks_each = false;
+    world.declare("dead");
+    let mut request = declare_self_deleting(false);
+    if let Request::QueueDeclare(declare) = &mut request {
+        declare.arguments = arguments(&[
+            ("x-dead-letter-exchange", Value::LongString(b"")),
+            ("x-dead-letter-routing-key", Value::LongString(b"dead")),
+            ("x-message-ttl", Value::I32(10)),
+        ]);
+    }
+    world.request(key(1, 1), request);
+    world.fill("", "work", &vec![String::new(); 2000]);
+    world.now += 20;
+    world.connect(2);
+    world.open(key(2, 1));
+    let consume = Request::Consume(world.consume_of("work", "worker"));
+    let connection = key(2, 1).connection;
+    let mut effects = Vec::new();
+    for command in [
+        Command::Request {
+            channel: key(2, 1),
+            request: consume,
+        },
+        Command::ConnectionClosed { connection },
+    ] {
+        world
+            .shard
+            .execute(world.now, command, &mut world.log, &mut effects);
+    }
+    world.answered(effects);
+    world.tick_until_still();
+    assert_eq!(world.ready("dead"), 2000);
+    assert!(world.shard.view_queue(b"work").is_none());
+}

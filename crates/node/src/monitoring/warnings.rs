@@ -56,6 +56,11 @@ fn write(virtual_host: &Name, warning: &Warning) {
              consumer will return",
             &[host, ("queue", queue)],
         ),
+        Warning::DeletedWithEarlierDeliveries { queue, count } => log::warn(
+            "a queue was deleted with messages that had been delivered before its leader failed; \
+             if a consumer rejected those deliveries afterwards, they were not dead-lettered",
+            &[host, ("queue", queue), ("messages", count)],
+        ),
         Warning::NameForgotten { stream, name } => log::warn(
             "a stream has 10,000 named publishers or consumers, and forgot the one that is furthest \
              behind: reuse names",

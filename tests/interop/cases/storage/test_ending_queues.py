@@ -72,7 +72,7 @@ def test_a_queue_that_is_declared_at_once_after_its_deletion_is_a_new_one(tmp_pa
         assert get_all(successor, 1, "work") == [b"new"]
 
 
-def test_an_operator_cannot_move_messages_into_an_ending_queue(tmp_path):
+def test_an_operator_cannot_move_messages_into_an_ending_queue_but_can_keep_it(tmp_path):
     refuses = {"x-overflow": "reject-publish"}
     with contextlib.closing(Watched(tmp_path / "data")) as node:
         node.start()
@@ -88,6 +88,11 @@ def test_an_operator_cannot_move_messages_into_an_ending_queue(tmp_path):
         answer = node.api().request("POST", "/api/queues/%2F/source/move", {"to": "work"})
         assert b"destination_deleted" in answer.body
         assert ready_count(conn, 1, "source") == 1
+
+        node.api().call("POST", "definitions", {"queues": [{
+            "name": "work", "vhost": "/", "durable": True, "auto_delete": True,
+            "arguments": dead_letters_to("dead", **refuses)}]})
+        assert ready_count(conn, 1, "work") == 0
 
 
 @pytest.mark.parametrize("options", [{"auto_delete": True}, {}], ids=["auto-delete", "expired"])
@@ -123,3 +128,16 @@ def test_a_deletion_continues_on_later_leaders(options):
             conn.channel(1)
             assert_arrive(consume(conn, "dead", 2), [0, 0], KIB)
         until(lambda: [queue["name"] for queue in third.api("GET", "queues")] == ["dead"], "the deletion")
+
+
+def test_the_leader_reports_a_deletion_with_the_deliveries_of_a_failed_leader():
+    with Cluster(3) as cluster, rawamqp.Conn.open(cluster.followers()[0].target()) as conn:
+        conn.channel(1)
+        conn.call(1, "queue.declare", queue="work", durable=True, arguments=dead_letters_to("dead"))
+        fill(conn, "work", 1, KIB, PERSISTENT)
+        conn.call(1, "basic.get", queue="work")
+        cluster.wait_until_replicated()
+        cluster.leader().kill()
+        leader = cluster.leader()
+        conn.call(1, "queue.delete", queue="work", timeout=WAIT_SECONDS)
+        until(lambda: "they were not dead-lettered" in leader.log, "the warning")

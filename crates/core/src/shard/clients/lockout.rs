@@ -268,7 +268,7 @@ impl Shard {
             Some(since) if needed_until > since => queue.unused_since = needed_until,
             // No client was refused since the queue's last use, so the queue has really expired.
             Some(since) if since == queue.unused_since => {
-                if !self.try_defer_expiry(id) {
+                if !self.try_defer_expiry(cx.now, id) {
                     self.delete_queue_now(cx, id);
                 }
             }

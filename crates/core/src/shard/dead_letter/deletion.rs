@@ -6,8 +6,8 @@
 
 use menzil_model::{Name, QueueId};
 
-use crate::api::{ChannelKey, Context};
-use crate::delivery::{Channel, ChannelBlockReason};
+use crate::api::{ChannelKey, Context, Warning};
+use crate::delivery::ChannelBlockReason;
 use crate::queue::{Queue, QueueFlag};
 use crate::shard::replication::resume::PENDING_OWNER;
 use crate::shard::{DiscardReason, Shard};
@@ -16,15 +16,17 @@ use crate::shard::{DiscardReason, Shard};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ending {
     kind: EndingKind,
-    /// The insertion number that follows those dead letters.
+    /// The insertion number that follows those dead letters, if each is tried only once.
     end_number: u64,
+    began_at: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndingKind {
-    /// The queue remains until all dead letters have left. A client can keep it meanwhile.
+    /// The queue remains until all dead letters have left, including the messages whose TTL ended first. A client
+    /// can keep it meanwhile.
     AutoDelete,
-    /// The same after `x-expires`. The queue also waits for the messages whose TTL ended first.
+    /// The same after `x-expires`.
     Expired,
     /// Nobody can use the queue's name, so each dead letter is tried once, and passes any block.
     Exclusive,
@@ -39,6 +41,14 @@ impl EndingKind {
 }
 
 impl Ending {
+    fn until_all_have_left(kind: EndingKind, now: u64) -> Self {
+        Self {
+            kind,
+            end_number: u64::MAX,
+            began_at: now,
+        }
+    }
+
     fn has_untried_letters(self, queue: &Queue) -> bool {
         let pending_letters = queue.pending_dead_letters.as_deref();
         pending_letters.is_some_and(|letters| letters.can_try_any_before(self.end_number))
@@ -59,7 +69,7 @@ impl Shard {
     }
 
     /// Called when a queue deletes itself. Returns true if [`Self::finish_deferred_deletion`] will do that.
-    pub(crate) fn try_defer_deletion(&mut self, id: QueueId) -> bool {
+    pub(crate) fn try_defer_deletion(&mut self, now: u64, id: QueueId) -> bool {
         if self.ending_kind(id) == Some(EndingKind::Requested) {
             return true;
         }
@@ -70,35 +80,37 @@ impl Shard {
         {
             return false;
         }
+        if queue.definition.auto_delete && !queue.definition.exclusive {
+            let must_wait = queue.owes_dead_letters(now);
+            if must_wait && !queue.is_ending {
+                self.begin_ending(id, Ending::until_all_have_left(EndingKind::AutoDelete, now));
+            }
+            return must_wait;
+        }
         let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
             return false;
         };
-        let kind = if queue.definition.auto_delete && !queue.definition.exclusive {
-            EndingKind::AutoDelete
-        } else {
-            pending_letters.retry_all(self.topology.generation());
-            EndingKind::Exclusive
+        pending_letters.retry_all(self.topology.generation());
+        let ending = Ending {
+            kind: EndingKind::Exclusive,
+            end_number: pending_letters.end_number(),
+            began_at: now,
         };
-        let end_number = pending_letters.end_number();
         if queue.definition.exclusive {
             queue.owner.get_or_insert(PENDING_OWNER);
         }
-        self.begin_ending(id, Ending { kind, end_number });
+        self.begin_ending(id, ending);
         true
     }
 
     /// Called when `x-expires` has passed. Returns true if [`Self::finish_deferred_deletion`] will delete the queue.
-    pub(crate) fn try_defer_expiry(&mut self, id: QueueId) -> bool {
+    pub(crate) fn try_defer_expiry(&mut self, now: u64, id: QueueId) -> bool {
         let must_wait = self.queues.by_id.get(&id).is_some_and(|queue| {
             let lease_end = queue.lease_end();
             lease_end.is_some_and(|end| queue.owes_dead_letters(end))
         });
         if must_wait {
-            let ending = Ending {
-                kind: EndingKind::Expired,
-                end_number: u64::MAX,
-            };
-            self.begin_ending(id, ending);
+            self.begin_ending(id, Ending::until_all_have_left(EndingKind::Expired, now));
         }
         must_wait
     }
@@ -107,6 +119,7 @@ impl Shard {
     /// just have rejected messages. Dead letters that already wait for a target do not delay it.
     pub(crate) fn try_defer_requested_deletion(
         &mut self,
+        now: u64,
         key: ChannelKey,
         id: QueueId,
         nowait: bool,
@@ -117,11 +130,13 @@ impl Shard {
         let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
             return false;
         };
-        if !pending_letters.are_all_untried() || !self.has_had_deliveries(key) {
+        // An operator's request expects its reply at once.
+        if !pending_letters.are_all_untried() || key.connection.is_in_process() {
             return false;
         }
         let ending = Ending {
             kind: EndingKind::Requested,
+            began_at: now,
             end_number: pending_letters.end_number(),
         };
         let reason = ChannelBlockReason::Deletion {
@@ -132,16 +147,6 @@ impl Shard {
         self.clients.block_channel(key, reason);
         self.begin_ending(id, ending);
         true
-    }
-
-    /// Whether any channel of this one's connection has had a delivery.
-    fn has_had_deliveries(&self, key: ChannelKey) -> bool {
-        let connection = self.clients.connections.get(&key.connection);
-        let mut channels = connection.into_iter().flat_map(|state| &state.channels);
-        channels.any(|&channel| {
-            let state = self.clients.channels.get(&ChannelKey { channel, ..key });
-            state.is_some_and(Channel::has_had_deliveries)
-        })
     }
 
     fn begin_ending(&mut self, id: QueueId, ending: Ending) {
@@ -199,14 +204,10 @@ impl Shard {
             return;
         };
         let (is_kept, must_wait) = match ending.kind {
-            EndingKind::AutoDelete => {
-                let pending_letters = queue.pending_dead_letters.as_deref();
-                (
-                    queue.is_paused() || !queue.consumers.has_no_consumers(),
-                    pending_letters
-                        .is_some_and(|letters| letters.has_any_before(ending.end_number)),
-                )
-            }
+            EndingKind::AutoDelete => (
+                queue.is_paused() || !queue.consumers.has_no_consumers(),
+                queue.owes_dead_letters(ending.began_at),
+            ),
             EndingKind::Expired => match queue.lease_end() {
                 Some(end) => (end > cx.now, queue.owes_dead_letters(end)),
                 None => (true, false),
@@ -250,7 +251,7 @@ impl Shard {
     }
 
     /// Continues a stored deletion after a restart or a change of leader.
-    pub(crate) fn resume_deferred_deletion(&mut self, id: QueueId) {
+    pub(crate) fn resume_deferred_deletion(&mut self, now: u64, id: QueueId) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
@@ -259,8 +260,7 @@ impl Shard {
         } else {
             EndingKind::Expired
         };
-        let end_number = u64::MAX;
-        self.begin_ending(id, Ending { kind, end_number });
+        self.begin_ending(id, Ending::until_all_have_left(kind, now));
     }
 
     /// Keeps a queue that would have deleted itself, because it was declared again, consumed from or paused.
@@ -283,12 +283,29 @@ impl Shard {
         } else {
             self.set_ending(id, false);
         }
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.unused_since = cx.now;
+        }
+        self.queues.reset_queue_timer(id);
     }
 
     /// Reports the dead letters that are about to be deleted with their queue.
     pub(crate) fn discard_dead_letters(&mut self, id: QueueId) {
-        let queue = self.queues.by_id.get(&id);
-        let count = queue.map_or(0, Queue::pending_dead_letter_count);
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        if self.queues.is_replicated
+            && queue.has_dead_letter_exchange()
+            && queue.index.begins_with_recovered_delivery()
+        {
+            self.monitoring
+                .warnings_mut()
+                .add(Warning::DeletedWithEarlierDeliveries {
+                    queue: queue.definition.name.clone(),
+                    count: queue.index.len(),
+                });
+        }
+        let count = queue.pending_dead_letter_count();
         if count > 0 {
             self.queues.counters.dead_letters_dropped += count;
             self.monitoring.record_discard(

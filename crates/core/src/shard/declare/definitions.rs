@@ -316,11 +316,13 @@ impl Shard {
                 is_new
             }
             Definition::Queue(declare) => {
-                let is_new = !self.is_defined(definition);
-                if is_new {
+                let existing = self.topology.queue(declare.queue.as_bytes());
+                if let Some(id) = existing {
+                    self.cancel_deferred_deletion(&mut cx, id);
+                } else {
                     self.create_queue_unchecked(&mut cx, declare)?;
                 }
-                is_new
+                existing.is_none()
             }
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = source_and_destination(&self.topology, bind)?;

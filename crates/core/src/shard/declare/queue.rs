@@ -232,7 +232,7 @@ impl Shard {
                 }
                 let ready = queue.message_count();
                 self.audit_queue_deletion(cx, key.connection, id);
-                if !if_empty && self.try_defer_requested_deletion(key, id, nowait) {
+                if !if_empty && self.try_defer_requested_deletion(cx.now, key, id, nowait) {
                     return Ok(());
                 }
                 (saturating_u32(ready), self.remove_queue(cx, id))
@@ -250,7 +250,7 @@ impl Shard {
 
     /// Like [`Self::delete_queue_now`], but first moves the queue's dead letters.
     pub(crate) fn delete_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        if !self.try_defer_deletion(id) {
+        if !self.try_defer_deletion(cx.now, id) {
             self.delete_queue_now(cx, id);
         }
     }

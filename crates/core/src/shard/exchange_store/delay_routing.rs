@@ -557,9 +557,7 @@ impl Queues {
         let awaited = lists
             .into_iter()
             .flat_map(|lists| lists.awaited_queues(sequence));
-        awaited
-            .filter(|id| self.by_id.get(id).is_some_and(|queue| !queue.is_ending))
-            .collect()
+        awaited.filter(|id| self.by_id.contains_key(id)).collect()
     }
 
     /// Returns the queues that must still get the message. A queue that refused it and dead-letters

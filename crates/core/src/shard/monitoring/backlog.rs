@@ -277,6 +277,15 @@ fn is_at_limit(queue: &Queue) -> bool {
     queue.index.ready_count() > queue.index.unsettled_count() && is_nearly_full(queue)
 }
 
+/// Whether the queue discards or refuses messages at some size or age of its own.
+pub(super) fn has_own_limit(queue: &Queue) -> bool {
+    let has_age_limit = queue
+        .settings
+        .stream
+        .is_some_and(|stream| stream.age_max.is_some());
+    has_age_limit || limits(queue).next().is_some()
+}
+
 /// Whether a few more ready messages would exceed a limit of the backlog.
 pub(super) fn is_nearly_full(queue: &Queue) -> bool {
     let count = queue.index.ready_count();

@@ -2,7 +2,7 @@
 
 use super::backlog::Measurement;
 use super::blocks::Block;
-use super::pressure::{PerResource, Resource, Weight};
+use super::pressure::{PerResource, Resource, Stage, Weight};
 use super::sharing::Sharing;
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
@@ -12,6 +12,9 @@ const DRAINED_GROWTH_FACTOR: u64 = 2;
 pub(super) const ABANDONED_GROWTH_FACTOR: u64 = 8;
 /// A backlog's earlier size counts once it has grown by a sixteenth, or by this much.
 const VARIATION_BYTES_MAX: u64 = 32 << 20;
+/// A sixteenth of the headroom replaces that, down to this size, if the measurement begins close to the disk alarm.
+/// Repeated restarts or changes of leader would otherwise let the backlog grow without a limit.
+const LATE_VARIATION_BYTES_MIN: u64 = 4 << 20;
 /// A backlog at its own limit is level after this many reviews, about a second, without a new peak.
 const LEVEL_REVIEWS: u8 = 10;
 /// The largest burst for which a backlog that has recovered from similar ones is not throttled.
@@ -34,6 +37,8 @@ pub(super) struct Growth {
     /// The largest growth so far, and what that was when the backlog last had none.
     growth_bytes_max: u64,
     recovered_bytes: u64,
+    /// The growth beyond which the earlier size counts in any case. The first review sets it.
+    variation_bytes_max: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +105,7 @@ impl Growth {
             reviews_since_peak: 0,
             growth_bytes_max: 0,
             recovered_bytes: 0,
+            variation_bytes_max: None,
         }
     }
 
@@ -126,7 +132,13 @@ impl Growth {
         }
     }
 
-    pub(super) fn count_review(&mut self) {
+    pub(super) fn count_review(&mut self, disk: Stage) {
+        self.variation_bytes_max.get_or_insert(match disk {
+            Stage::Blocking { headroom_bytes } => {
+                (headroom_bytes / 16).clamp(LATE_VARIATION_BYTES_MIN, VARIATION_BYTES_MAX)
+            }
+            Stage::Normal | Stage::Throttling => VARIATION_BYTES_MAX,
+        });
         self.reviews_since_peak = self.reviews_since_peak.saturating_add(1);
     }
 
@@ -193,7 +205,8 @@ impl Growth {
         if growth == 0 || self.is_level() || size.bytes < size.allowed_bytes {
             return 0;
         }
-        let is_varying = growth <= (size.bytes_min / 16).min(VARIATION_BYTES_MAX)
+        let variation_bytes_max = self.variation_bytes_max.unwrap_or(VARIATION_BYTES_MAX);
+        let is_varying = growth <= (size.bytes_min / 16).min(variation_bytes_max)
             || (self.is_drained && growth <= IGNORED_GROWTH_BYTES);
         let earlier_bytes = if self.is_at_limit || is_varying {
             0

@@ -3,14 +3,16 @@
 use menzil_model::fact::Destination;
 use menzil_model::{ConnectionId, QueueId};
 
-use super::backlog::{BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES};
+use super::backlog::{
+    BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, has_own_limit,
+};
 use super::blocks::{Block, BlockReason, TrackedBacklog, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
 use super::stall::{StallCredit, StallLimit};
 use crate::api::Log;
-use crate::queue::{DeadLetterSettings, Queue};
+use crate::queue::DeadLetterSettings;
 use crate::shard::Shard;
 use crate::shard::dead_letter::is_temporary;
 
@@ -393,12 +395,15 @@ impl Shard {
         }
         let queue = self.queues.by_id.get(&source)?;
         let measure = |id| Measurement::of(&self.queues.by_id, id);
+        // A consumer can return them too, as a shovel does.
         let returns_them = |id: &QueueId| {
-            let has_ttl = |target: &Queue| target.settings.message_ttl.is_some();
-            self.routable_dead_letters(*id).is_some()
-                && (*id == source
-                    || measure(*id).has_consumer
-                    || self.queues.by_id.get(id).is_some_and(has_ttl))
+            *id == source
+                || measure(*id).has_consumer
+                || self.queues.by_id.get(id).is_some_and(|target| {
+                    let has_ttl = target.settings.message_ttl.is_some();
+                    target.holds_delayed_messages()
+                        || (has_ttl && self.routable_dead_letters(*id).is_some())
+                })
         };
         // Nothing returns to an ending queue.
         if queue.is_ending
@@ -460,12 +465,14 @@ impl Shard {
     }
 
     /// Whether a dead letter or delayed message with several recipients must wait for this one, because its
-    /// copies would take the virtual host further beyond `max-bytes`. Draining the queue ends that wait.
+    /// copies would take the virtual host further beyond `max-bytes`. Draining the queue ends that wait. A queue with its own
+    /// limit holds nothing back, because it may never be drained.
     pub(crate) fn quota_holds_back_copies(&self, id: QueueId) -> bool {
         self.block_of_quota()
             .is_some_and(|block| !block.has_exemptions())
             && Measurement::of(&self.queues.by_id, id).message_bytes > IGNORED_GROWTH_BYTES
             && self.has_no_waiting_dead_letters(id)
+            && !self.queues.by_id.get(&id).is_some_and(has_own_limit)
     }
 
     fn has_no_waiting_dead_letters(&self, id: QueueId) -> bool {

@@ -301,7 +301,7 @@ impl Shard {
         };
         tracked.awaited = awaited;
         tracked.update(measurement, blocks.database_bytes);
-        tracked.growth.count_review();
+        tracked.growth.count_review(blocks.pressure.disk);
         if blocks.blocked_count == 0 {
             tracked.forwarded_bytes = 0;
         }

@@ -116,8 +116,9 @@ impl Host {
             }
         }
         let left = one.left.as_ref().unwrap_or(&one.lines);
-        let open = self.queues.iter().filter(|(_, queue)| !queue.is_ending);
-        open.filter(|(_, queue)| left.contains(&queue.number))
+        self.queues
+            .iter()
+            .filter(|(_, queue)| left.contains(&queue.number))
             .map(|(id, _)| *id)
             .collect()
     }

@@ -544,6 +544,26 @@ fn due_messages_with_several_recipients_wait_at_the_excess_of_a_quota() {
 }
 
 #[test]
+fn a_recipient_with_its_own_limit_holds_no_copies_back_at_a_quota() {
+    let queues = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let mut world = world_with(&[], Pressure::default());
+    delayed(&mut world, "fanout");
+    for queue in queues {
+        world.declare_with(queue, true, arguments(&[("x-max-length", Value::I32(200))]));
+        world.bind(queue, "x", "");
+    }
+    for number in 1..=300 {
+        world.publish_delayed("x", "", &delay(10 * number), &"x".repeat(64 * KIB), false);
+    }
+    world.shard.set_quota(Some(20 << 20));
+    for _ in 0..300 {
+        review(&mut world);
+        world.tick(10);
+    }
+    assert_eq!(queues.map(|queue| world.ready(queue)), [200; 8]);
+}
+
+#[test]
 fn a_retry_loop_does_not_outgrow_the_disk_and_drains_once_its_worker_recovers() {
     const COUNT: u64 = 10_000;
     let mut world = world_with(&[], Pressure::default());
@@ -611,6 +631,23 @@ fn the_loop_limit_applies_only_if_the_messages_can_return() {
     assert!(is_limited_as_loop(true, "work", &[]));
     assert!(is_limited_as_loop(false, "other", &ttl));
     assert!(!is_limited_as_loop(true, "other", &[]));
+}
+
+#[test]
+fn the_loop_limit_applies_to_a_delayed_exchange() {
+    let mut world = world_with(&[], Pressure::default());
+    delayed(&mut world, "fanout");
+    let settings = arguments(&[("x-dead-letter-exchange", Value::LongString(b"x"))]);
+    world.declare_with("work", true, settings);
+    world.bind("work", "x", "");
+    for _ in 0..10_000 {
+        world.publish_delayed("", "work", &delay(5000), "", false);
+    }
+    world.shard.set_pressure(LOW_DISK);
+    let (tag, _) = world.take("work", false).unwrap();
+    world.reject(key(1, 1), tag);
+    let view = world.shard.view_queue(b"work").unwrap();
+    assert_eq!(view.dead_letter_wait, Some(DeadLetterWait::LoopLimit));
 }
 
 #[test]

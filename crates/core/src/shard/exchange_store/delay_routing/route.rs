@@ -55,12 +55,7 @@ impl Router<'_> {
         let queues = if is_partly_routed {
             let queues = metadata.pending_target_queues();
             queues
-                .filter(|id| {
-                    self.queues
-                        .by_id
-                        .get(id)
-                        .is_some_and(|queue| !queue.is_ending)
-                })
+                .filter(|id| self.queues.by_id.contains_key(id))
                 .collect()
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
