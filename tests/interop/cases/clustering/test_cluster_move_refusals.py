@@ -139,7 +139,7 @@ def test_messages_that_would_be_deleted_with_a_closed_connection_prevent_a_move(
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move_until_it_is_empty(is_local):
+def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move(is_local):
     with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]
         leader.api("PUT", "policies/%2F/slow", {"pattern": "^source$", "definition": {"delivery-rate": "1/m"}})
@@ -157,7 +157,7 @@ def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move_until_it_i
 
             leader.api("DELETE", "policies/%2F/slow")
             until(lambda: conn.call(1, "queue.declare", queue="target", passive=True).message_count == COUNT, "all messages")
-            move("/", other)
+            assert "lost" not in force(leader, "move_leader", other.name)
 
 
 def test_a_forced_command_counts_the_messages_of_temporary_queues():

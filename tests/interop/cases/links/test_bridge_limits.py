@@ -412,6 +412,20 @@ def test_publishers_keep_waiting_if_the_leader_moves_while_a_bridge_connects(lis
         assert answer_last_connect().payloads(300) == numbers(0, 300)
 
 
+def test_the_clean_session_of_a_bridge_prevents_a_move(tmp_path, listen):
+    listener, address = listen()
+    bridge = table("up", address=address, topic="out out 1", cleansession=True, notifications=False,
+                   bridge_attempt_unsubscribe=False)
+    with configured_cluster(tmp_path, bridge) as cluster:
+        cluster.wait_until_replicated()
+        leader, other = cluster.leader(), cluster.followers()[0]
+        peer = Peer(listener).answer()
+        until(lambda: [one["state"] for one in leader.api("GET", "mqtt/bridges")] == ["running"])
+        rawmqtt.Client.connect(*leader.address("mqtt")).publish_all([("out", payload) for payload in numbers(0, 5)])
+        assert "5 messages in a clean MQTT session" in leader.ctl("move_leader", other.name, code=69)
+        assert peer.payloads(5) == numbers(0, 5)
+
+
 def test_a_full_session_does_not_disconnect_its_bridge(node, listen):
     listener, address = listen()
     bridge = table("up", address=address, topic="out out 0", bridge_protocol_version="mqttv50", notifications=False,

@@ -149,14 +149,18 @@ fn backlog_reason(node: &Node, queue: &TemporaryQueue) -> String {
         .iter()
         .find_map(|id| connection_view::connection(node, *id))
         .map_or_else(
-            || "its connection".to_owned(),
+            || "the connection of a link or bridge".to_owned(),
             |view| format!("connection '{}'", view.name()),
         );
+    let place = if queue.name.is_empty() {
+        "a clean MQTT session".to_owned()
+    } else {
+        format!("queue '{}'", queue.name)
+    };
     format!(
-        "{} in queue '{}' would be lost, because the queue is deleted with {connection}, which \
+        "{} in {place} would be lost, because the queue is deleted with {connection}, which \
          cannot move; let its client consume and acknowledge the messages, or close that connection",
         describe_messages(queue.messages),
-        queue.name
     )
 }
 
