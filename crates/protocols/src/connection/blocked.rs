@@ -79,8 +79,13 @@ impl BlockedState {
             return None;
         }
 
-        if flow.is_held() && !reserve_held_input(node, connection) {
-            return Some(close_for_limit(node, connection, NO_MEMORY_TEXT));
+        if !reserve_held_input(node, connection) {
+            let text = if flow.is_held() {
+                BACKLOG_NO_MEMORY_TEXT
+            } else {
+                ALARM_NO_MEMORY_TEXT
+            };
+            return Some(close_for_limit(node, connection, text));
         }
 
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
@@ -138,16 +143,23 @@ fn close_for_limit(node: &Node, connection: &ConnectionHandle, text: &'static st
     CloseCause::Limit(text)
 }
 
-/// Whether the node can keep the unexecuted input and the open transactions of a connection for as
-/// long as a backlog blocks it.
+/// Whether the node can keep the unexecuted input and the open transactions of a blocked connection.
 fn reserve_held_input(node: &Node, connection: &ConnectionHandle) -> bool {
-    let mut bytes = connection.assembling_bytes.load(Ordering::Relaxed);
-    // The unread input of a forwarded client is in this node's memory, and not in a socket.
+    let mut bytes = 0;
+    // The unread input of a forwarded client is in this node's memory, and not in a socket. A worker must not be
+    // closed for that while there is plenty.
     if let Some(substream) = connection.substream() {
-        bytes += substream.buffered_bytes() as u64;
+        let usage = node.alarms.usage();
+        if usage.memory_used > usage.memory_limit / 2 {
+            bytes += substream.buffered_bytes().min(FORWARDED_BYTES_MAX) as u64;
+        }
     }
-    if let Some(shard) = connection.shard() {
-        bytes += shard.inspect(|shard| shard.transaction_bytes(connection.id));
+    // An alarm stops all publishers, so none needs the memory for incomplete messages.
+    if connection.flow.is_held() {
+        bytes += connection.assembling_bytes.load(Ordering::Relaxed);
+        if let Some(shard) = connection.shard() {
+            bytes += shard.inspect(|shard| shard.transaction_bytes(connection.id));
+        }
     }
     let assembling_bytes_max = node.settings.assembling_bytes_per_node.0;
     node.alarms
@@ -230,9 +242,13 @@ const ALARM_NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remainin
     reserved for consumers; try again later";
 const BACKLOG_NEAR_LIMIT_TEXT: &str = "a backlog blocks this publisher and the remaining \
     connections are reserved for other clients; try again later";
-const NO_MEMORY_TEXT: &str = "a backlog blocks this publisher and there is not enough memory to \
+const ALARM_NO_MEMORY_TEXT: &str = "an alarm blocks publishers and there is not enough memory to \
+    keep their unconfirmed messages; try again later";
+const BACKLOG_NO_MEMORY_TEXT: &str = "a backlog blocks this publisher and there is not enough memory to \
     keep its unconfirmed messages; try again later";
 
+/// The window that each substream has for itself. The trunks limit the sum of what they buffer beyond that.
+const FORWARDED_BYTES_MAX: usize = 32 << 10;
 /// How often a blocked socket is checked for a close, and a held publish is tried again.
 const CHECK_INTERVAL_MS: u64 = 1000;
 /// The idle time before the first probe, and the time between probes. A dead peer is detected after

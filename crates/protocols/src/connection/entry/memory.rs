@@ -33,6 +33,8 @@ const WATERMARK_DIVISOR: u64 = 10;
 const LEADER_COPIES: u64 = 3;
 /// A tunnel is stuck after its leader has read nothing for this long.
 const UNREAD_MS_MAX: u64 = 2000;
+/// Near the watermark, a tunnel is also closed if its size has not changed for this long. Unused buffers are freed sooner.
+const UNCHANGED_MS_MAX: u64 = 12_000;
 const STUCK_CHECK_INTERVAL_MS: u64 = 1000;
 
 /// Whether the leader takes a tunnel's input.
@@ -58,7 +60,7 @@ pub(super) struct MemoryUsage {
     /// Bytes that were read in the current interval.
     read_bytes: u64,
     interval_end_ms: u64,
-    /// When the size last changed, the client was last read, or no input waited for a leader to read it.
+    /// When the size last changed, the client was last read, or the tunnel last lacked a leader.
     progressed_at_ms: u64,
     /// Whether the tunnel has been stuck while the node's relays were large, and has not become small or been read since.
     was_stuck: bool,
@@ -77,14 +79,22 @@ impl MemoryUsage {
         let bytes =
             (buffered.input + buffered.output) as u64 / GRANULARITY_BYTES * GRANULARITY_BYTES;
         let node_bytes = registration.set_bytes(bytes);
+        let stalled_ms = self.measure_stall(bytes, forwarding, now_ms);
         // Output that waits for a slow consumer is no sign of a block.
-        let is_stuck =
-            self.is_stuck(bytes, forwarding, now_ms) && buffered.input as u64 > THROTTLE_BYTES;
-        if is_stuck && are_relays_large(node, node_bytes) {
-            if lacks_room_to_lead(node, node_bytes) {
+        let input_bytes = buffered.input as u64;
+        if stalled_ms >= UNREAD_MS_MAX
+            && input_bytes >= GRANULARITY_BYTES
+            && are_relays_large(node, node_bytes)
+        {
+            let is_unread = forwarding == Forwarding::HasUnsentInput;
+            let is_stuck = is_unread && input_bytes > THROTTLE_BYTES;
+            // The leader limits the input that it has taken, but it may have more memory than this node.
+            let is_last_resort =
+                node.alarms.is_memory_near_limit() && (is_unread || stalled_ms >= UNCHANGED_MS_MAX);
+            if is_last_resort || (is_stuck && lacks_room_to_lead(node, node_bytes)) {
                 return Err(end_stuck_tunnel(node, registration, bytes));
             }
-            self.was_stuck = true;
+            self.was_stuck |= is_stuck;
         }
         let limit = node.settings.assembling_bytes_per_node.0;
         let is_within_limit = self.update(
@@ -106,15 +116,13 @@ impl MemoryUsage {
         Err(End::Forced("not enough memory for its message".to_owned()))
     }
 
-    /// Whether the tunnel is large and has made no progress. `bytes` is its present size.
-    fn is_stuck(&mut self, bytes: u64, forwarding: Forwarding, now_ms: u64) -> bool {
-        // The leader limits the input that it has taken, and knows whether the client is blocked.
-        if bytes != self.bytes || forwarding != Forwarding::HasUnsentInput {
+    /// Returns for how long the tunnel has made no progress. `bytes` is its present size.
+    fn measure_stall(&mut self, bytes: u64, forwarding: Forwarding, now_ms: u64) -> u64 {
+        if bytes != self.bytes || forwarding == Forwarding::AwaitsLeader {
             self.progressed_at_ms = now_ms;
         }
-        let is_large = bytes > THROTTLE_BYTES;
-        self.was_stuck &= is_large;
-        is_large && now_ms.saturating_sub(self.progressed_at_ms) >= UNREAD_MS_MAX
+        self.was_stuck &= bytes > THROTTLE_BYTES;
+        now_ms.saturating_sub(self.progressed_at_ms)
     }
 
     /// Stores the tunnel's size and decides on throttling. Returns false if the tunnel must close.
@@ -154,8 +162,7 @@ impl MemoryUsage {
         if self.read_bytes >= THROTTLE_BYTES && now_ms < self.interval_end_ms {
             return Some(self.interval_end_ms);
         }
-        (self.bytes > THROTTLE_BYTES)
-            .then(|| (now_ms + 1).next_multiple_of(STUCK_CHECK_INTERVAL_MS))
+        (self.bytes > 0).then(|| (now_ms + 1).next_multiple_of(STUCK_CHECK_INTERVAL_MS))
     }
 }
 
@@ -166,11 +173,10 @@ fn are_relays_large(node: &Node, node_bytes: u64) -> bool {
     watermark > 0 && node_bytes > watermark / WATERMARK_DIVISOR
 }
 
-/// Whether memory is short, or would be if this node became the leader of its relays' clients.
+/// Whether memory would be short if this node became the leader of its relays' clients.
 fn lacks_room_to_lead(node: &Node, node_bytes: u64) -> bool {
     let usage = node.alarms.usage();
-    node.alarms.is_memory_near_limit()
-        || usage.memory_used + LEADER_COPIES * node_bytes > usage.memory_limit
+    usage.memory_used + LEADER_COPIES * node_bytes > usage.memory_limit
 }
 
 fn end_stuck_tunnel(node: &Node, registration: &Registration, bytes: u64) -> End {
@@ -194,23 +200,32 @@ mod tests {
     const LIMIT: u64 = 100 << 20;
 
     #[test]
-    fn only_a_large_tunnel_without_progress_is_stuck() {
+    fn a_stall_begins_again_with_each_sign_of_progress() {
         const BYTES: u64 = 1 << 20;
         let mut memory = MemoryUsage::default();
-        assert!(!memory.is_stuck(0, Forwarding::HasUnsentInput, 60_000));
-        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 60_000));
+        assert_eq!(
+            memory.measure_stall(BYTES, Forwarding::HasUnsentInput, 60_000),
+            0
+        );
         memory.update(BYTES, BYTES, LIMIT, false);
         assert_eq!(memory.deadline_ms(60_000), Some(61_000));
-        assert!(!memory.is_stuck(BYTES, Forwarding::AwaitsLeader, 90_000));
-        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 91_000));
-        assert!(memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 92_000));
-        assert!(!memory.is_stuck(BYTES, Forwarding::Complete, 102_000));
+        assert_eq!(
+            memory.measure_stall(BYTES, Forwarding::AwaitsLeader, 90_000),
+            0
+        );
+        assert_eq!(
+            memory.measure_stall(BYTES, Forwarding::HasUnsentInput, 92_000),
+            2000
+        );
         assert!(memory.allows_read(102_000, true));
         memory.was_stuck = true;
         assert!(!memory.allows_read(102_000, true));
         memory.record_read(1, 102_000);
         assert!(memory.allows_read(102_000, true));
-        assert!(!memory.is_stuck(BYTES, Forwarding::HasUnsentInput, 103_000));
+        assert_eq!(
+            memory.measure_stall(BYTES, Forwarding::HasUnsentInput, 103_000),
+            1000
+        );
     }
 
     #[test]
