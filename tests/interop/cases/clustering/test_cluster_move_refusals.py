@@ -12,7 +12,7 @@ import pytest
 import rawamqp
 import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
-from support.cluster_traffic import move
+from support.cluster_traffic import add_vhost, move
 from support.polling import until
 
 LOW_LIMIT = "cluster_move_bytes_max=100000"
@@ -139,13 +139,14 @@ def test_messages_that_would_be_deleted_with_a_closed_connection_prevent_a_move(
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move(is_local):
+def test_the_transient_auto_delete_source_of_a_shovel_survives_a_move(is_local):
     with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]
         leader.api("PUT", "policies/%2F/slow", {"pattern": "^source$", "definition": {"delivery-rate": "1/m"}})
         with rawamqp.Conn.open(other.target()) as conn:
             conn.channel(1)
             conn.call(1, "queue.declare", queue="source", auto_delete=True)
+            conn.call(1, "queue.bind", queue="source", exchange="amq.fanout")
             conn.call(1, "queue.declare", queue="target", durable=True)
             for _ in range(COUNT):
                 conn.publish(1, "", "source", b"kept")
@@ -153,11 +154,32 @@ def test_the_transient_auto_delete_source_of_a_shovel_prevents_a_move(is_local):
             leader.api("PUT", "parameters/shovel/%2F/s", {"value": {
                 "src-uri": uri, "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "target"}})
             until(lambda: conn.call(1, "queue.declare", queue="source", passive=True).consumer_count, "the shovel")
-            assert "in queue 'source' would be lost" in leader.ctl("move_leader", other.name, code=REFUSED)
+            move("/", other)
+            conn.publish(1, "amq.fanout", "", b"later")
 
-            leader.api("DELETE", "policies/%2F/slow")
-            until(lambda: conn.call(1, "queue.declare", queue="target", passive=True).message_count == COUNT, "all messages")
-            assert "lost" not in force(leader, "move_leader", other.name)
+            other.api("DELETE", "policies/%2F/slow")
+            until(lambda: conn.call(1, "queue.declare", queue="target", passive=True).message_count > COUNT, "all messages")
+
+
+def test_a_move_of_a_shovel_keeps_its_transient_source_in_another_virtual_host():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader = cluster.leader()
+        add_vhost(leader, "other")
+        cluster.wait_until_replicated()
+        leader.api("PUT", "policies/%2F/slow", {"pattern": "^source$", "definition": {"delivery-rate": "1/m"}})
+        with rawamqp.Conn.open(leader.target()) as conn:
+            conn.channel(1)
+            conn.call(1, "queue.declare", queue="source", auto_delete=True)
+            for _ in range(COUNT):
+                conn.publish(1, "", "source", b"kept")
+            leader.api("PUT", "parameters/shovel/other/s", {"value": {
+                "src-uri": "amqp:///%2F", "src-queue": "source", "dest-uri": "amqp:///other", "dest-queue": "target"}})
+            until(lambda: conn.call(1, "queue.declare", queue="source", passive=True).consumer_count, "the shovel")
+            move("other", cluster.followers("other")[0])
+        leader.api("DELETE", "policies/%2F/slow")
+        with rawamqp.Conn.open(leader.target("other")) as conn:
+            conn.channel(1)
+            until(lambda: conn.call(1, "queue.declare", queue="target", durable=True).message_count >= COUNT, "all messages")
 
 
 def test_a_forced_command_counts_the_messages_of_temporary_queues():

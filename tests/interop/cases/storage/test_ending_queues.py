@@ -141,3 +141,16 @@ def test_the_leader_reports_a_deletion_with_the_deliveries_of_a_failed_leader():
         leader = cluster.leader()
         conn.call(1, "queue.delete", queue="work", timeout=WAIT_SECONDS)
         until(lambda: "they were not dead-lettered" in leader.log, "the warning")
+
+
+def test_an_exclusive_queue_moves_all_deliveries_that_reach_their_limit_when_its_owner_fails(tmp_path):
+    with contextlib.closing(Watched(tmp_path / "data")) as node:
+        node.start()
+        conn = node.amqp("dead")
+        arguments = dead_letters_to("dead", **{"x-delivery-limit": 0})
+        conn.call(1, "queue.declare", queue="work", exclusive=True, arguments=arguments)
+        fill(conn, "work", COUNT, KIB, PERSISTENT)
+        assert_arrive(consume(conn, "work", COUNT, no_ack=False), range(COUNT), KIB)
+        conn.abort()
+        other = node.amqp()
+        until(lambda: ready_count(other, 1, "dead") == COUNT, "all dead letters")

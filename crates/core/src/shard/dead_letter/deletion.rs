@@ -16,7 +16,7 @@ use crate::shard::{DiscardReason, Shard};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ending {
     kind: EndingKind,
-    /// The insertion number that follows those dead letters, if each is tried only once.
+    /// The insertion number of the first dead letter that does not delay the deletion.
     end_number: u64,
     began_at: u64,
 }
@@ -41,7 +41,7 @@ impl EndingKind {
 }
 
 impl Ending {
-    fn until_all_have_left(kind: EndingKind, now: u64) -> Self {
+    fn new(kind: EndingKind, now: u64) -> Self {
         Self {
             kind,
             end_number: u64::MAX,
@@ -51,7 +51,9 @@ impl Ending {
 
     fn has_untried_letters(self, queue: &Queue) -> bool {
         let pending_letters = queue.pending_dead_letters.as_deref();
-        pending_letters.is_some_and(|letters| letters.can_try_any_before(self.end_number))
+        // The deliveries of a closed connection can still reach their delivery limit.
+        queue.deferred_requeue_count() > 0
+            || pending_letters.is_some_and(|letters| letters.can_try_any_before(self.end_number))
     }
 }
 
@@ -83,7 +85,7 @@ impl Shard {
         if queue.definition.auto_delete && !queue.definition.exclusive {
             let must_wait = queue.owes_dead_letters(now);
             if must_wait && !queue.is_ending {
-                self.begin_ending(id, Ending::until_all_have_left(EndingKind::AutoDelete, now));
+                self.begin_ending(id, Ending::new(EndingKind::AutoDelete, now));
             }
             return must_wait;
         }
@@ -91,15 +93,10 @@ impl Shard {
             return false;
         };
         pending_letters.retry_all(self.topology.generation());
-        let ending = Ending {
-            kind: EndingKind::Exclusive,
-            end_number: pending_letters.end_number(),
-            began_at: now,
-        };
         if queue.definition.exclusive {
             queue.owner.get_or_insert(PENDING_OWNER);
         }
-        self.begin_ending(id, ending);
+        self.begin_ending(id, Ending::new(EndingKind::Exclusive, now));
         true
     }
 
@@ -110,7 +107,7 @@ impl Shard {
             lease_end.is_some_and(|end| queue.owes_dead_letters(end))
         });
         if must_wait {
-            self.begin_ending(id, Ending::until_all_have_left(EndingKind::Expired, now));
+            self.begin_ending(id, Ending::new(EndingKind::Expired, now));
         }
         must_wait
     }
@@ -260,7 +257,7 @@ impl Shard {
         } else {
             EndingKind::Expired
         };
-        self.begin_ending(id, Ending::until_all_have_left(kind, now));
+        self.begin_ending(id, Ending::new(kind, now));
     }
 
     /// Keeps a queue that would have deleted itself, because it was declared again, consumed from or paused.

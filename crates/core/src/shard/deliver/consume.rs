@@ -173,8 +173,11 @@ impl Shard {
             channel.reads_streams |= stream_options.is_some();
         }
 
-        // The next leader must know whether an auto-delete queue has had a consumer.
-        self.record_queue_consumer(cx.log, queue_id);
+        // The next leader must know whether an auto-delete queue has had a consumer. A link is never resumed,
+        // so its source waits for it as if it were new.
+        if link_hash.is_none() {
+            self.record_queue_consumer(cx.log, queue_id);
+        }
         self.update_hold_for_consumer(key, queue_id, cx.log);
         self.record_channel_user_as_reader(cx, key, queue_id);
         if let Some(arguments) = stream_options {
@@ -333,6 +336,14 @@ impl Shard {
         let is_closed_by_broker = self
             .clients
             .is_closed_by_broker(consumer.channel.connection);
+        let is_source_in_cluster = self
+            .queues
+            .by_id
+            .get(&consumer.queue)
+            .is_some_and(|queue| self.is_source_in_cluster(queue));
+        let link_returns = self.queues.is_replicated
+            && (is_closed_by_broker || self.lockout.is_active)
+            && self.link_source(consumer.channel).is_some();
         let Some(queue) = self.queues.by_id.get_mut(&consumer.queue) else {
             return;
         };
@@ -347,10 +358,11 @@ impl Shard {
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
             let awaits_reconnection = (is_closed_by_broker && queue.is_durable())
+                || link_returns
                 || self.lockout.is_on_hold(consumer.queue)
                 || queue.is_paused();
             if queue.definition.auto_delete && !awaits_reconnection {
-                if !self.lockout.prevents_deletion(queue) {
+                if !self.lockout.prevents_deletion(queue) && !is_source_in_cluster {
                     self.delete_queue(cx, consumer.queue);
                     return;
                 }

@@ -27,6 +27,7 @@ use super::unlimited::GracePeriod;
 use super::waiting_session::{SlowBridge, WaitingSession};
 use super::work::WorkMeter;
 use crate::queue::{DeadLetterSettings, Queue, QueueTable};
+use crate::shard::dead_letter::is_temporary;
 
 /// Why a publish must wait, in at most 255 bytes. It names the backlog.
 pub type BlockReason = Arc<str>;
@@ -41,6 +42,14 @@ const FORWARDING_HEADROOM_BYTES_MIN: u64 = 192 << 20;
 const HALVED_REVIEWS_MIN: u8 = 3;
 const EXHAUSTED_ROUTES_MAX: usize = 64;
 const NEW_QUEUES_MIN: u64 = 100;
+
+#[derive(Debug, PartialEq)]
+pub(super) struct ExhaustedRoute {
+    pub(super) settings: DeadLetterSettings,
+    pub(super) target: BacklogId,
+    /// Whether the dead letter came from a temporary queue, which its consumer may replace at any time.
+    pub(super) is_from_temporary: bool,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
@@ -63,7 +72,7 @@ pub(super) struct Blocks {
     /// The number of times that a block has ended, or has given credit to waiting publishers.
     pub(super) ended_count: u64,
     /// The latest routes by which dead letters have entered a backlog that nothing else may enter.
-    pub(super) exhausted_routes: VecDeque<(DeadLetterSettings, BacklogId)>,
+    pub(super) exhausted_routes: VecDeque<ExhaustedRoute>,
     pub(super) route_watch: RouteWatch,
     /// The MQTT sessions whose client or bridge has met a block with a publish.
     pub(super) waiting_sessions: BTreeMap<QueueId, WaitingSession>,
@@ -488,8 +497,8 @@ impl Blocks {
                 .own_excess(target)
                 .is_some_and(|excess| excess.exemption() == Exemption::Nobody);
         let block = block.for_source_of(target);
-        if is_exhausted && let Some(route) = dead_letter_route(queues, source) {
-            self.record_exhausted_route(route, target);
+        if is_exhausted {
+            self.record_exhausted_route(queues, source, target);
         }
         let tracked = self
             .tracked
@@ -501,11 +510,24 @@ impl Blocks {
         }
     }
 
-    fn record_exhausted_route(&mut self, route: &DeadLetterSettings, target: BacklogId) {
+    pub(super) fn record_exhausted_route(
+        &mut self,
+        queues: &QueueTable,
+        source: QueueId,
+        target: BacklogId,
+    ) {
+        let Some(settings) = dead_letter_route(queues, source) else {
+            return;
+        };
+        let route = ExhaustedRoute {
+            settings: settings.clone(),
+            target,
+            is_from_temporary: queues.get(&source).is_some_and(is_temporary),
+        };
         let routes = &mut self.exhausted_routes;
-        routes.retain(|(other, other_target)| other != route || *other_target != target);
+        routes.retain(|other| *other != route);
         routes.truncate(EXHAUSTED_ROUTES_MAX - 1);
-        routes.push_front((route.clone(), target));
+        routes.push_front(route);
     }
 
     /// Ends the blocks of the sources of dead letters, whose route may have changed. If it has not,

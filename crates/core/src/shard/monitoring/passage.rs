@@ -152,20 +152,23 @@ impl Shard {
     /// Ever new queues could each pass one dead letter to a blocked backlog. They are recognized by
     /// the route that an earlier one took.
     fn block_of_dead_letters(&self, id: QueueId) -> Option<PublishBlock> {
-        let routes = &self.monitoring.blocks.exhausted_routes;
-        if routes.is_empty() || Measurement::of(&self.queues.by_id, id).has_consumer {
+        let blocks = &self.monitoring.blocks;
+        if blocks.exhausted_routes.is_empty() {
             return None;
         }
-        let route = self.routable_dead_letters(id)?;
+        let settings = self.routable_dead_letters(id)?;
+        let queue = self.queues.by_id.get(&id)?;
         // Without a fixed key the route is uncertain, so it counts only if every message will take it.
-        if route.routing_key.is_none() && self.queues.by_id.get(&id)?.settings.message_ttl.is_none()
-        {
-            return None;
-        }
-        routes
+        let is_likely = !queue.has_consumer_or_mqtt_client()
+            && (settings.routing_key.is_some() || queue.settings.message_ttl.is_some());
+        // A subscriber that rejects its messages can come back with a new queue each time.
+        let may_be_successor = is_temporary(queue) && id.0 >= blocks.first_new_queue;
+        blocks
+            .exhausted_routes
             .iter()
-            .filter(|(other, _)| other == route)
-            .filter_map(|(_, target)| self.block_of_backlog(*target))
+            .filter(|route| route.settings == *settings)
+            .filter(|route| is_likely || (may_be_successor && route.is_from_temporary))
+            .filter_map(|route| self.block_of_backlog(route.target))
             .find(|block| !block.has_exemptions())
     }
 
@@ -426,6 +429,12 @@ impl Shard {
             .entry(BacklogId::Queue(source))
             .or_insert_with(|| TrackedBacklog::new(&Measurement::of(&self.queues.by_id, source)));
         tracked.awaited = Some(BacklogId::Queue(target));
+        let queues = &self.queues.by_id;
+        if queues.get(&source).is_some_and(is_temporary) {
+            self.monitoring
+                .blocks
+                .record_exhausted_route(queues, source, BacklogId::Queue(target));
+        }
     }
 
     fn has_used_up_excess(&self, id: QueueId) -> bool {

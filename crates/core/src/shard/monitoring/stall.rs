@@ -23,7 +23,8 @@ const PAUSE_DOUBLINGS_MAX: u32 = 5;
 const FIRST_CREDIT_BYTES_MAX: u64 = 16 << 10;
 const CREDIT_BYTES_MAX: u64 = 1 << 20;
 const BURST_BYTES_MAX: u64 = 32 << 20;
-const CONNECTIONS_MAX: usize = 1024;
+/// The connections that a round remembers. Half of them can be early publishers.
+const CONNECTIONS_MAX: usize = 65_536;
 
 /// What the publishes of stalled workers may add to a backlog or a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use menzil_core::{
-    Body, DeadLetterWait, ExchangeBind, Pressure, PublishRef, QueueBind, Rejection, Request, Stage,
+    Body, Command, DeadLetterWait, ExchangeBind, Pressure, PublishRef, QueueBind, QueueDeclare,
+    Rejection, Request, Stage,
 };
 use menzil_model::{ConnectionId, DeliveryTag, Properties, Table, Value};
 
@@ -631,6 +632,50 @@ fn the_loop_limit_applies_only_if_the_messages_can_return() {
     assert!(is_limited_as_loop(true, "work", &[]));
     assert!(is_limited_as_loop(false, "other", &ttl));
     assert!(!is_limited_as_loop(true, "other", &[]));
+}
+
+#[test]
+fn a_subscriber_that_rejects_through_ever_new_queues_is_stopped() {
+    for is_exclusive in [true, false] {
+        let mut world = world_with(&["dead"], LOW_DISK);
+        let stopped_round = (2..200).find(|&number| {
+            let channel = key(number, 1);
+            let queue = format!("subscriber-{number}");
+            world.connect(number);
+            world.open(channel);
+            let declare = QueueDeclare {
+                queue: name(&queue),
+                passive: false,
+                durable: true,
+                exclusive: is_exclusive,
+                auto_delete: !is_exclusive,
+                nowait: false,
+                arguments: arguments(&[
+                    ("x-dead-letter-exchange", Value::LongString(b"")),
+                    ("x-dead-letter-routing-key", Value::LongString(b"dead")),
+                ]),
+                entropy: 0,
+            };
+            world.request(channel, Request::QueueDeclare(declare));
+            world.consume(channel, &queue, "worker");
+            if !may_publish(&mut world, key(1, 1).connection, &queue) {
+                return true;
+            }
+            feed(&mut world, &queue, 8);
+            for tag in 1..=8 {
+                world.reject(channel, tag);
+            }
+            world.execute(Command::ConnectionClosed {
+                connection: channel.connection,
+            });
+            review(&mut world);
+            false
+        });
+        assert!(
+            stopped_round.is_some_and(|round| round < 30),
+            "{stopped_round:?}"
+        );
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::log;
 use menzil_cluster::Leadership;
 use menzil_core::TemporaryQueue;
 use tokio::task::spawn_blocking;
@@ -59,16 +60,23 @@ pub(super) async fn finish_input(
         return Err(UNFINISHED_REQUEST.to_owned());
     }
     // The links stop first, because they can use connections to this virtual host.
-    let sources = empty_queues(node, shard, |_| true, &is_forced).await?;
-    run_blocking(shard, move |shard| shard.begin_loss_count(&sources)).await;
+    let sessions = empty_queues(node, shard, |_| true, &is_forced).await?;
+    if !sessions.is_empty() {
+        log::warn(
+            "a move ends the clean session of a bridge, which gets no messages until it has connected again: \
+             set local_cleansession to false to keep them",
+            &[("virtual_host", &shard.name)],
+        );
+    }
+    run_blocking(shard, move |shard| shard.begin_loss_count(&sessions)).await;
     let _ = timeout(LINKS_TIMEOUT, shard.stop_links()).await;
-    let lost_with_links = run_blocking(shard, ShardDriver::end_loss_count).await;
+    let lost_with_bridges = run_blocking(shard, ShardDriver::end_loss_count).await;
 
     let queues = empty_queues(node, shard, survives, &is_forced).await?;
     let lost_count = close_subscribers(shard, survives, queues).await;
     close_connections(shard, survives).await;
     shard.publisher_pause.end();
-    Ok(lost_with_links + lost_count)
+    Ok(lost_with_bridges + lost_count)
 }
 
 /// Returns the temporary queues once they are empty. If they are not in time, it fails unless the move is forced.
@@ -149,11 +157,11 @@ fn backlog_reason(node: &Node, queue: &TemporaryQueue) -> String {
         .iter()
         .find_map(|id| connection_view::connection(node, *id))
         .map_or_else(
-            || "the connection of a link or bridge".to_owned(),
+            || "its connection".to_owned(),
             |view| format!("connection '{}'", view.name()),
         );
     let place = if queue.name.is_empty() {
-        "a clean MQTT session".to_owned()
+        "a clean MQTT session, such as that of a bridge with local_cleansession,".to_owned()
     } else {
         format!("queue '{}'", queue.name)
     };

@@ -18,6 +18,7 @@ use super::link_holds::{OVERFLOW_HOLDER_ID, link_hold_ended_fact, link_hold_star
 use crate::api::forwarding::is_forwarding_object_name;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::delivery::LinkSource;
+use crate::queue::Queue;
 use crate::shard::Shard;
 
 impl Shard {
@@ -51,7 +52,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        if self.lockout.prevents_deletion(queue) {
+        if self.lockout.prevents_deletion(queue) || self.is_source_in_cluster(queue) {
             self.lockout.preserved_link_sources.insert(id);
         } else if queue.index.len() > 0 || queue.is_paused() {
             self.hold_queue(id, cx.log);
@@ -145,8 +146,24 @@ impl Shard {
             .collect()
     }
 
+    /// Whether a link of this cluster reads the queue. Such a link restarts when any leader moves, which must not
+    /// delete a transient source either.
+    pub(crate) fn is_source_in_cluster(&self, queue: &Queue) -> bool {
+        self.queues.is_replicated && self.lockout.link_sources.contains(&queue.definition.name)
+    }
+
+    pub(crate) fn has_link_consumer(&self, queue: &Queue) -> bool {
+        queue.consumers.iter_all().any(|recipient| {
+            let consumer = self
+                .clients
+                .consumers
+                .get_by_slot(recipient.slot, recipient.consumer);
+            consumer.is_some_and(|consumer| self.link_source(consumer.channel).is_some())
+        })
+    }
+
     /// Returns the source that a link reads on this channel, unless the link has released it.
-    fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
+    pub(crate) fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
         let channel = self.clients.channels.get(&key)?;
         channel.link_source.filter(|source| !source.is_link_deleted)
     }

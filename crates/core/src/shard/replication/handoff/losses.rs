@@ -45,14 +45,10 @@ impl LossCounter {
 }
 
 impl Shard {
-    /// Returns the queues that are deleted if the broker closes these connections, and those of shovels,
-    /// federation links and bridges, which never move.
+    /// Returns the queues that are deleted if the broker closes these connections, and the clean sessions of
+    /// bridges, which never move.
     #[doc(hidden)]
     pub fn temporary_queues(&self, closed: &BTreeSet<ConnectionId>) -> Vec<TemporaryQueue> {
-        let channels = self.clients.channels.iter();
-        let links = channels.filter(|(_, channel)| channel.link_source.is_some());
-        let mut closed = closed.clone();
-        closed.extend(links.map(|(key, _)| key.connection));
         let bridge = SessionOwner::bridge().encode();
         let describe = |queue: &Queue| {
             let connections = self.connections_keeping(queue);
@@ -107,7 +103,7 @@ impl Shard {
                 .map(|client| client.connection)
                 .collect();
         }
-        if !queue.definition.auto_delete || queue.is_paused() {
+        if !queue.definition.auto_delete || queue.is_paused() || self.has_link_consumer(queue) {
             return Vec::new();
         }
         let consumers = &self.clients.consumers;

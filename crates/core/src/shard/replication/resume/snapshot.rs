@@ -131,7 +131,10 @@ impl Shard {
                 let fact = QueueFlag::Paused.to_fact(definition.id, true);
                 changes.push(ResumeChange::TransientFact(fact));
             }
-            if definition.auto_delete && !queue.consumers.has_no_consumers() {
+            if definition.auto_delete
+                && !queue.consumers.has_no_consumers()
+                && !self.has_link_consumer(queue)
+            {
                 changes.push(ResumeChange::QueueHadConsumer(definition.id));
             }
         }
