@@ -63,7 +63,8 @@ def serve(folder, tls, anonymous="auth"):
 
     `tls` has the TLS directives of slapd.conf, and `anonymous` is the access of clients that have not bound."""
     try:
-        root = install.unpacked("slapd", "libltdl7", "libwrap0")
+        # The installed libldap can be older than the server needs.
+        root = install.unpacked("slapd", "libldap-2.5-0", "libltdl7", "libwrap0")
     except install.Missing as missing:
         pytest.skip(str(missing))
     libraries = ":".join(map(str, root.glob("usr/lib/*-linux-*")))
