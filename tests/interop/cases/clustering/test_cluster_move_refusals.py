@@ -12,6 +12,7 @@ import pytest
 import rawamqp
 import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
+from conftest import ready_count
 from support.cluster_traffic import add_vhost, move
 from support.polling import until
 
@@ -158,7 +159,7 @@ def test_the_transient_auto_delete_source_of_a_shovel_survives_a_move(is_local):
             conn.publish(1, "amq.fanout", "", b"later")
 
             other.api("DELETE", "policies/%2F/slow")
-            until(lambda: conn.call(1, "queue.declare", queue="target", passive=True).message_count > COUNT, "all messages")
+            until(lambda: ready_count(conn, 1, "target") > COUNT, "all messages")
 
 
 def test_a_move_of_a_shovel_keeps_its_transient_source_in_another_virtual_host():
@@ -179,7 +180,8 @@ def test_a_move_of_a_shovel_keeps_its_transient_source_in_another_virtual_host()
         leader.api("DELETE", "policies/%2F/slow")
         with rawamqp.Conn.open(leader.target("other")) as conn:
             conn.channel(1)
-            until(lambda: conn.call(1, "queue.declare", queue="target", durable=True).message_count >= COUNT, "all messages")
+            conn.call(1, "queue.declare", queue="target", durable=True)
+            until(lambda: ready_count(conn, 1, "target") >= COUNT, "all messages")
 
 
 def test_a_forced_command_counts_the_messages_of_temporary_queues():
