@@ -499,7 +499,7 @@ impl Queue {
         let settings = self.settings.dead_letters.as_deref()?;
         let delays_deletion = self.is_ending && !pending.are_all_untried();
         let reason = pending.wait_reason(settings.at_least_once);
-        reason.or(delays_deletion.then_some(DeadLetterWait::Deletion))
+        reason.or_else(|| delays_deletion.then_some(DeadLetterWait::Deletion))
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.

@@ -133,7 +133,7 @@ impl Growth {
     }
 
     pub(super) fn count_review(&mut self, disk: Stage) {
-        self.variation_bytes_max.get_or_insert(match disk {
+        self.variation_bytes_max.get_or_insert_with(|| match disk {
             Stage::Blocking { headroom_bytes } => {
                 (headroom_bytes / 16).clamp(LATE_VARIATION_BYTES_MIN, VARIATION_BYTES_MAX)
             }

@@ -16,12 +16,20 @@ impl ShardDriver {
     #[doc(hidden)]
     pub async fn await_deferred_deletions(&self, node: &Node) -> bool {
         let are_done = async {
-            while self.inspect(Shard::has_deferred_deletions) {
-                // The shard's timer task ends when the stop begins.
-                self.with_batch(node, |batch, flush_list| batch.run_timers(flush_list));
+            while self.advance_deferred_deletions(node) {
                 sleep(POLL_INTERVAL).await;
             }
         };
         timeout(WAIT_MAX, are_done).await.is_ok()
+    }
+
+    /// Returns whether any deletion still waits. It runs the timed work itself, because the shard's timer task ends
+    /// when a stop begins.
+    fn advance_deferred_deletions(&self, node: &Node) -> bool {
+        self.inspect(Shard::has_deferred_deletions)
+            && self.with_batch(node, |batch, flush_list| {
+                batch.run_timers(flush_list);
+                batch.shard().has_deferred_deletions()
+            })
     }
 }
