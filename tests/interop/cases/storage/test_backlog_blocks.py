@@ -4,6 +4,7 @@ Each node has a file system of its own, so that no other process changes its fre
 """
 
 import contextlib
+import itertools
 import json
 import re
 import shutil
@@ -617,7 +618,10 @@ def test_the_next_leader_keeps_the_block_of_a_collection_only_while_it_holds(tmp
         put_rule(first, "readings", topic="t")
         leave_headroom(second, 64, 30)
 
-        def wait_until_stored(count):
+        counts = itertools.count(1)
+
+        def wait_until_stored(_=None):
+            count = next(counts)
             until(lambda: [one["count"] for one in first.api().get("collections/%2F")] == [count], "the document")
 
         def move_to(node):
@@ -625,7 +629,16 @@ def test_the_next_leader_keeps_the_block_of_a_collection_only_while_it_holds(tmp
             until(lambda: cluster.leader() is node, "the new leader")
             return Publisher(node).conn
 
-        flood(Publisher(first).conn, "amq.topic", "t", body, wait_until_stored)
+        # A block makes SQLite empty its write-ahead log, which can free enough space to end that block.
+        conn = Publisher(first).conn
+        while True:
+            flood(conn, "amq.topic", "t", body, wait_until_stored)
+            events = conn.drain(3)
+            if not events:
+                break
+            if "basic.ack" not in [event.name for event in events]:
+                conn.expect(1, "basic.ack")
+            wait_until_stored()
         until(lambda: has_stored(second, b"blocked-backlogs"), "the stored block")
         conn = move_to(second)
         assert flood(conn, "amq.topic", "t", body) == ("low on disk: collection 'readings' is using up the space", 0)
