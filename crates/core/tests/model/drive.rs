@@ -55,6 +55,8 @@ impl Pair {
             ..ShardSettings::default()
         };
         let mut world = World::with(settings);
+        // A replicated shard is otherwise below feature level 3.
+        world.shard.enable_durable_holds();
         declare_exchanges(&mut world);
         open_channels(&mut world);
         let host = Host::new(world.now);
@@ -288,6 +290,7 @@ impl Pair {
         for (index, bytes) in facts.chain(tail) {
             shard.apply(index, Fact::decode(bytes, Content::Skip).unwrap());
         }
+        shard.enable_durable_holds();
         world.take_over(shard);
         open_channels(world);
         let effects = world.pass_time(0);
