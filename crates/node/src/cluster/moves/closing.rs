@@ -59,8 +59,11 @@ pub(super) async fn finish_input(
     {
         return Err(UNFINISHED_REQUEST.to_owned());
     }
-    // The links stop first, because they can use connections to this virtual host.
-    let sessions = empty_queues(node, shard, |_| true, &is_forced).await?;
+    // The links stop first, because they can use connections to this virtual host. That ends the clean sessions
+    // of bridges, which are the only temporary queues if every connection survives.
+    let sessions = empty_queues(shard, |_| true, &is_forced)
+        .await
+        .map_err(|queue| backlog_reason(node, &queue))?;
     if !sessions.is_empty() {
         log::warn(
             "a move ends the clean session of a bridge, which gets no messages until it has connected again: \
@@ -72,30 +75,32 @@ pub(super) async fn finish_input(
     let _ = timeout(LINKS_TIMEOUT, shard.stop_links()).await;
     let lost_with_bridges = run_blocking(shard, ShardDriver::end_loss_count).await;
 
-    let queues = empty_queues(node, shard, survives, &is_forced).await?;
+    let queues = empty_queues(shard, survives, &is_forced)
+        .await
+        .map_err(|queue| backlog_reason(node, &queue))?;
     let lost_count = close_subscribers(shard, survives, queues).await;
     close_connections(shard, survives).await;
     shard.publisher_pause.end();
     Ok(lost_with_bridges + lost_count)
 }
 
-/// Returns the temporary queues once they are empty. If they are not in time, it fails unless the move is forced.
+/// Returns the temporary queues once they are empty. Unless the move is forced, it fails with one that is not
+/// emptied in time.
 async fn empty_queues(
-    node: &Node,
     shard: &Arc<ShardDriver>,
     survives: Survives,
     is_forced: &impl Fn() -> bool,
-) -> Result<Vec<TemporaryQueue>, String> {
+) -> Result<Vec<TemporaryQueue>, TemporaryQueue> {
     let time_limit = if is_forced() {
         FORCED_BACKLOG_TIMEOUT
     } else {
         CLOSE_TIMEOUT
     };
-    let queues = wait_for_empty_queues(shard, survives, time_limit).await;
+    let mut queues = wait_for_empty_queues(shard, survives, time_limit).await;
     if !is_forced()
-        && let Some(queue) = queues.iter().find(|queue| queue.messages > 0)
+        && let Some(index) = queues.iter().position(|queue| queue.messages > 0)
     {
-        return Err(backlog_reason(node, queue));
+        return Err(queues.swap_remove(index));
     }
     Ok(queues)
 }
