@@ -5,6 +5,7 @@ mod exemptions;
 mod expiry;
 mod offline;
 mod replays;
+mod retry_loops;
 mod sharing;
 
 use menzil_core::{
