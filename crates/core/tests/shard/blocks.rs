@@ -384,6 +384,15 @@ fn a_backlog_at_its_length_limit_is_blocked_if_its_messages_get_larger() {
     world.shard.set_pressure(LOW_DISK);
     assert!((60..70).contains(&feed_until_held(&mut world, "q")));
     assert_eq!(blocked(&mut world), ["queue 'q'"]);
+
+    // Small messages displace the large ones, which ends the block.
+    assert!(!may_publish_bytes(&mut world, ConnectionId(8), "q", 1000));
+    for _ in 0..500 {
+        assert!(may_publish_bytes(&mut world, ConnectionId(8), "q", 5));
+        world.publish("", "q", "small");
+        review(&mut world);
+    }
+    assert!(blocked(&mut world).is_empty());
 }
 
 #[test]

@@ -4,6 +4,7 @@ import contextlib
 import select
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import rawamqp
 from cluster import Cluster
@@ -29,25 +30,48 @@ def test_consumers_that_stop_reading_raise_no_alarm_and_miss_nothing(tmp_path):
         assert node.watermarks()["alarms"] == []
 
 
-def test_blocked_publishers_raise_no_alarm_on_their_entry_node():
-    with Cluster(3, ["memory_high_watermark=64MiB"]) as cluster, contextlib.ExitStack() as stack:
+class BlockedPublishers:
+    """Connects 100 publishers to the second node of a cluster, whose first node leads with a quota of 1 MiB."""
+
+    def __init__(self, cluster, stack):
         leader, entry, _ = cluster
         move("/", leader)
         leader.api().put("queues/%2F/q", {"durable": True})
         leader.api().put("vhost-limits/%2F/max-bytes", {"value": 1 << 20})
-        unsent = {}
+        self.unsent = {}
         for _ in range(100):
             conn = rawamqp.Conn.open(entry.target())
             stack.callback(conn.abort)
-            frames = bytes(conn.publish_frames(conn.channel(), "", "q", bytes(16000), PERSISTENT))
+            self.frames = bytes(conn.publish_frames(conn.channel(), "", "q", bytes(16000), PERSISTENT))
             conn.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
             conn.sock.setblocking(False)
-            unsent[conn.sock] = b""
-        while writable := select.select([], unsent, [], 2)[1]:
-            for sock in writable:
-                data = unsent[sock] or frames
-                unsent[sock] = data[sock.send(data):]
+            self.unsent[conn.sock] = b""
+        self.fill_sockets()
         until(lambda: "has reached max-bytes" in leader.log, "the block")
+
+    def fill_sockets(self):
+        """Fails if a connection is closed. The wait is long enough for an entry node to decide that."""
+        while writable := select.select([], self.unsent, [], 4)[1]:
+            for sock in writable:
+                data = self.unsent[sock] or self.frames
+                self.unsent[sock] = data[sock.send(data):]
+
+
+def test_blocked_publishers_raise_no_alarm_on_their_entry_node():
+    with Cluster(3, ["memory_high_watermark=64MiB"]) as cluster, contextlib.ExitStack() as stack:
+        BlockedPublishers(cluster, stack)
+        assert not any("alarm raised" in node.log for node in cluster)
+
+
+def test_blocked_publishers_stay_connected_and_raise_no_alarm_while_the_leader_moves():
+    with Cluster(3, ["memory_high_watermark=256MiB"]) as cluster, contextlib.ExitStack() as stack:
+        publishers = BlockedPublishers(cluster, stack)
+        pool = stack.enter_context(ThreadPoolExecutor())
+        for number in (1, 0, 1):
+            moved = pool.submit(move, "/", cluster[number])
+            publishers.fill_sockets()
+            moved.result()
+        publishers.fill_sockets()
         assert not any("alarm raised" in node.log for node in cluster)
 
 

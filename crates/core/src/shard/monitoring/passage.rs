@@ -10,9 +10,9 @@ use super::blocks::{Block, BlockReason, TrackedBacklog, block_reason, dead_lette
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
-use super::stall::{StallCredit, StallLimit};
+use super::stall::{StallCredit, StallLimit, Target};
 use crate::api::Log;
-use crate::queue::DeadLetterSettings;
+use crate::queue::{DeadLetterSettings, QueueRole};
 use crate::shard::Shard;
 use crate::shard::dead_letter::is_temporary;
 
@@ -26,6 +26,8 @@ const REPLAY_WEIGHT_FACTOR: u64 = 8;
 /// About twice what a message gains on its first round through a retry loop.
 const ROUND_WEIGHT_BYTES: u64 = 1024;
 const SEARCHED_DESTINATIONS_MAX: usize = 200;
+/// A full queue takes messages below this fraction of its average size, so they add at most that fraction to it.
+const DISPLACING_SIZE_DIVISOR: u64 = 16;
 
 /// Why a publish must wait.
 #[derive(Clone, Debug)]
@@ -45,6 +47,7 @@ pub struct PublishBlock {
     pub(crate) is_subtask: bool,
     /// Whether the message is routed to more than one queue.
     pub has_several_targets: bool,
+    pub(crate) target: Target,
     /// How many times its size the message adds to what is blocked. A quota counts each copy.
     pub(crate) copy_count: u64,
     /// Whether a link that stores more than it removes must wait, although it moves messages within
@@ -71,6 +74,7 @@ impl PublishBlock {
             protects_session: false,
             is_subtask: false,
             has_several_targets: false,
+            target: None,
             copy_count: 1,
             stops_copies: false,
             exemption,
@@ -120,9 +124,27 @@ impl Shard {
         let blocks = &self.monitoring.blocks;
         let block = self
             .block_of_backlog(blocks.backlog_of(&self.queues.by_id, id, bytes))
+            .filter(|_| !self.displaces_larger_messages(id, bytes))
             .or_else(|| self.block_of_dead_letters(id))
             .or_else(|| self.block_of_first_message(id, bytes));
         PublishBlock::stricter(self.block_of_waiting_session(id, bytes), block)
+    }
+
+    /// Whether a queue at its length limit would shrink through messages of this size, where 0 means
+    /// an unknown size. After a burst of large messages, nothing else may end its block.
+    fn displaces_larger_messages(&self, id: QueueId, bytes: u64) -> bool {
+        let queues = &self.queues.by_id;
+        if queues.dormant(id).is_some() {
+            return false;
+        }
+        queues.get(&id).is_some_and(|queue| {
+            let count = queue.index.ready_count();
+            let average_bytes = queue.index.ready_total_bytes() / count.max(1);
+            matches!(queue.role, QueueRole::Classic)
+                && !queue.has_dead_letter_exchange()
+                && queue.settings.length_max.is_some_and(|max| count >= max)
+                && (1..average_bytes / DISPLACING_SIZE_DIVISOR).contains(&bytes)
+        })
     }
 
     /// Whether copies in these targets would add to the cause of the block or, at its highest excess, to
@@ -527,9 +549,13 @@ impl Shard {
         block: &PublishBlock,
         bytes: Option<u64>,
     ) -> bool {
-        let awaited = block.awaited.and_then(|id| self.block_of_backlog(id));
-        awaited.is_some_and(|other| self.try_use_credit_of(connection, &other, bytes))
-            || self.try_use_credit_of(connection, block, bytes)
+        if let Some(mut awaited) = block.awaited.and_then(|id| self.block_of_backlog(id)) {
+            awaited.target = block.target;
+            if self.try_use_credit_of(connection, &awaited, bytes) {
+                return true;
+            }
+        }
+        self.try_use_credit_of(connection, block, bytes)
     }
 
     fn try_use_credit_of(
@@ -543,10 +569,14 @@ impl Shard {
         };
         let remaining_bytes = credit.remaining_bytes(block.stall_limit);
         match bytes.map(|bytes| bytes * block.copy_count) {
-            Some(bytes) => bytes < remaining_bytes && credit.try_use(connection, bytes),
+            Some(bytes) => {
+                bytes < remaining_bytes && credit.try_use(connection, block.target, bytes)
+            }
             None if credit.is_held_by(connection) => remaining_bytes > 0,
             // A commit is not charged, so only the excess itself can limit those.
-            None => block.stall_limit.remaining_bytes > 0 && credit.try_use(connection, 0),
+            None => {
+                block.stall_limit.remaining_bytes > 0 && credit.try_use(connection, block.target, 0)
+            }
         }
     }
 

@@ -4,10 +4,12 @@
 //! shrinking. When a blocked backlog *stalls*, its publishers therefore get *turns*, one after another.
 //! A turn allows one message, and then about as much as leaves the backlog. A worker acknowledges
 //! before it publishes again, and so keeps its turn. Any other publisher has to wait, and loses it.
+//!
+//! Workers seldom publish where a flood does, so the turns alternate between the publishers' targets.
 
 use std::collections::BTreeSet;
 
-use menzil_model::ConnectionId;
+use menzil_model::{ConnectionId, QueueId};
 
 use super::share::SharedCredit;
 use super::work::{STALL_REVIEWS, Work};
@@ -25,6 +27,10 @@ const CREDIT_BYTES_MAX: u64 = 1 << 20;
 const BURST_BYTES_MAX: u64 = 32 << 20;
 /// The connections that a round remembers. Half of them can be early publishers.
 const CONNECTIONS_MAX: usize = 65_536;
+const TARGETS_MAX: usize = 1024;
+
+/// The first queue to which a publish is routed. It is `None` for all publishes of MQTT and for commits.
+pub(crate) type Target = Option<QueueId>;
 
 /// What the publishes of stalled workers may add to a backlog or a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +49,10 @@ pub(super) struct StallCredit {
     offered_bytes: Option<u64>,
     /// The connections that have a turn, have lost one in this round, or are unlikely to be workers.
     tried: BTreeSet<ConnectionId>,
+    /// The targets whose publishers must let those of another target have the next turn.
+    tried_targets: BTreeSet<Target>,
+    /// Whether a connection has had to wait since the last turn began, and neither it nor its target is tried.
+    has_untried_target: bool,
     /// The connections that have had to wait since the last review.
     refused: BTreeSet<ConnectionId>,
     /// This exists once a delivery has been unacknowledged for as long as a stall takes.
@@ -74,18 +84,22 @@ struct Turn {
 
 impl StallCredit {
     /// Returns whether the connection may publish `bytes`, and deducts them if so.
-    pub(super) fn try_use(&mut self, connection: ConnectionId, bytes: u64) -> bool {
+    pub(super) fn try_use(&mut self, connection: ConnectionId, target: Target, bytes: u64) -> bool {
         let is_allowed = self
             .shared
             .as_mut()
             .is_some_and(|shared| shared.try_use(connection, bytes))
-            || self.try_use_turn(connection, bytes);
+            || self.try_use_turn(connection, target, bytes);
         if is_allowed {
             self.added_bytes += bytes;
-        } else if self.refused.len() < CONNECTIONS_MAX {
+            return true;
+        }
+        self.has_untried_target |=
+            !self.tried.contains(&connection) && !self.tried_targets.contains(&target);
+        if self.refused.len() < CONNECTIONS_MAX {
             self.refused.insert(connection);
         }
-        is_allowed
+        false
     }
 
     pub(super) fn remaining_bytes(&self, limit: StallLimit) -> u64 {
@@ -93,8 +107,8 @@ impl StallCredit {
         limit.remaining_bytes.max(own_bytes)
     }
 
-    fn try_use_turn(&mut self, connection: ConnectionId, bytes: u64) -> bool {
-        self.take_offer(connection);
+    fn try_use_turn(&mut self, connection: ConnectionId, target: Target, bytes: u64) -> bool {
+        self.take_offer(connection, target);
         let Some(index) = self.turns.iter().position(|turn| turn.holder == connection) else {
             return false;
         };
@@ -109,13 +123,18 @@ impl StallCredit {
         is_allowed
     }
 
-    fn take_offer(&mut self, connection: ConnectionId) {
+    fn take_offer(&mut self, connection: ConnectionId, target: Target) {
         if let Some(bytes) = self.offered_bytes
             && !self.has_turn(connection)
+            && !self.tried_targets.contains(&target)
             && self.tried.len() < CONNECTIONS_MAX
             && self.tried.insert(connection)
         {
             self.offered_bytes = None;
+            self.has_untried_target = false;
+            if self.tried_targets.len() < TARGETS_MAX {
+                self.tried_targets.insert(target);
+            }
             self.turns.push(Turn::new(connection, bytes));
             // The next turn is offered as soon as this one may have failed.
             self.idle_reviews = STALL_REVIEWS - 2 * WAIT_REVIEWS_MAX;
@@ -190,9 +209,13 @@ impl StallCredit {
         }
 
         self.idle_reviews = 0;
-        if self.offered_bytes.is_some() {
+        let is_untaken = self.offered_bytes.is_some();
+        if is_untaken && self.tried_targets.is_empty() {
             self.tried.clear();
             self.failed_rounds += 1;
+        }
+        if is_untaken || !self.has_untried_target {
+            self.tried_targets.clear();
         }
         let awaits_acknowledgement = work.unacknowledged_reviews > 0;
         self.offered_bytes = awaits_acknowledgement
@@ -226,6 +249,8 @@ impl StallCredit {
 
     fn idle_reviews_max(&self) -> u32 {
         match self.offered_bytes {
+            // The publisher of the untried target may have left.
+            Some(_) if !self.tried_targets.is_empty() => 2 * WAIT_REVIEWS_MAX,
             Some(_) => PAUSE_REVIEWS_MIN << self.failed_rounds.min(PAUSE_DOUBLINGS_MAX),
             None => STALL_REVIEWS,
         }

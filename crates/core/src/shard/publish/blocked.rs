@@ -274,6 +274,7 @@ impl Shard {
         let mut block = block?;
         self.record_awaited(targets.queues());
         block.is_subtask = is_subtask(&properties);
+        block.target = targets.queues().first().copied();
         block.has_several_targets = targets.queues().len() > 1;
         block.stops_copies = self.stops_copies(&block, targets.queues());
         Some(block)

@@ -195,6 +195,45 @@ fn a_slow_worker_keeps_its_turn_while_another_queue_is_consumed() {
 }
 
 #[test]
+fn a_worker_gets_the_second_turn_among_a_thousand_publishers_to_another_queue() {
+    let mut world = world_with(&["tasks", "results"], Pressure::default());
+    feed(&mut world, "tasks", 600);
+    world.shard.set_quota(Some(16 << 20));
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    let mut flooded_count = 0;
+    let has_turn = (0..50).any(|_| {
+        review(&mut world);
+        flooded_count += (10..1010)
+            .filter(|&flood| may_publish(&mut world, ConnectionId(flood), "tasks"))
+            .count();
+        may_publish(&mut world, ConnectionId(9), "results")
+    });
+    assert!(has_turn);
+    assert_eq!(flooded_count, 1);
+}
+
+#[test]
+fn a_publisher_that_has_left_does_not_end_the_turns_of_the_others() {
+    let mut world = world_with(&["tasks", "results"], Pressure::default());
+    feed(&mut world, "tasks", 600);
+    world.shard.set_quota(Some(16 << 20));
+    world.qos(key(1, 1), 1);
+    world.consume(key(1, 1), "tasks", "worker");
+    let mut turns = Vec::new();
+    for time in 0..70 {
+        review(&mut world);
+        let holders = (10..20).filter(|&id| may_publish(&mut world, ConnectionId(id), "tasks"));
+        turns.extend(holders.map(|id| (time, id)));
+        if time == 35 {
+            assert!(!may_publish(&mut world, ConnectionId(9), "results"));
+        }
+    }
+    // Only the turn that was kept for the other publisher is missing.
+    assert_eq!(turns, [(29, 10), (49, 11), (59, 12), (69, 13)]);
+}
+
+#[test]
 fn workers_that_connect_for_each_job_continue_beside_a_slow_consumer() {
     let mut world = world_with(&["tasks"], Pressure::default());
     feed(&mut world, "tasks", 600);

@@ -7,6 +7,9 @@
 //! continue, because an incomplete message is freed only after its rest has arrived. Above the
 //! whole limit, a tunnel that grows beyond 1 MiB is closed.
 //!
+//! Clients are not read during a wait either if the relays take over a tenth of the memory watermark.
+//! Each change of leader would otherwise add megabytes for each busy or blocked publisher.
+//!
 //! The input of a blocked client stays in its tunnel for as long as the block lasts. While memory is
 //! short, such tunnels are closed until all relays together fit in a tenth of the watermark.
 
@@ -29,8 +32,8 @@ const CLOSE_BYTES: u64 = 1 << 20;
 const THROTTLE_INTERVAL_MS: u64 = 100;
 /// Near the watermark, the relays may keep this fraction of it for clients that make no progress.
 const WATERMARK_DIVISOR: u64 = 10;
-/// A new leader takes up to this multiple of the input: the relay sends it again, and then reads more.
-const LEADER_COPIES: u64 = 3;
+/// A node that becomes the leader adds up to this multiple of the input: one copy to send, and one that it has read.
+const LEADER_COPIES: u64 = 2;
 /// A tunnel is stuck after its leader has read nothing for this long.
 const UNREAD_MS_MAX: u64 = 2000;
 /// Near the watermark, a tunnel is also closed if its size has not changed for this long. Unused buffers are freed sooner.
@@ -62,8 +65,8 @@ pub(super) struct MemoryUsage {
     interval_end_ms: u64,
     /// When the size last changed, the client was last read, or the tunnel last lacked a leader.
     progressed_at_ms: u64,
-    /// Whether the tunnel has been stuck while the node's relays were large, and has not become small or been read since.
-    was_stuck: bool,
+    /// Whether the tunnel holds input, and all relays together are too large to read more for the next leader.
+    is_full: bool,
 }
 
 impl MemoryUsage {
@@ -82,10 +85,8 @@ impl MemoryUsage {
         let stalled_ms = self.measure_stall(bytes, forwarding, now_ms);
         // Output that waits for a slow consumer is no sign of a block.
         let input_bytes = buffered.input as u64;
-        if stalled_ms >= UNREAD_MS_MAX
-            && input_bytes >= GRANULARITY_BYTES
-            && are_relays_large(node, node_bytes)
-        {
+        self.is_full = input_bytes >= GRANULARITY_BYTES && are_relays_large(node, node_bytes);
+        if self.is_full && stalled_ms >= UNREAD_MS_MAX {
             let is_unread = forwarding == Forwarding::HasUnsentInput;
             let is_stuck = is_unread && input_bytes > THROTTLE_BYTES;
             // The leader limits the input that it has taken, but it may have more memory than this node.
@@ -94,7 +95,6 @@ impl MemoryUsage {
             if is_last_resort || (is_stuck && lacks_room_to_lead(node, node_bytes)) {
                 return Err(end_stuck_tunnel(node, registration, bytes));
             }
-            self.was_stuck |= is_stuck;
         }
         let limit = node.settings.assembling_bytes_per_node.0;
         let is_within_limit = self.update(
@@ -121,7 +121,6 @@ impl MemoryUsage {
         if bytes != self.bytes || forwarding == Forwarding::AwaitsLeader {
             self.progressed_at_ms = now_ms;
         }
-        self.was_stuck &= bytes > THROTTLE_BYTES;
         now_ms.saturating_sub(self.progressed_at_ms)
     }
 
@@ -137,8 +136,7 @@ impl MemoryUsage {
 
     /// Whether the client may be read now. This starts a new interval if the last has ended.
     pub(super) fn allows_read(&mut self, now_ms: u64, awaits_leader: bool) -> bool {
-        // Each change of leader would otherwise add to the input of a blocked client.
-        if awaits_leader && self.was_stuck {
+        if awaits_leader && self.is_full {
             return false;
         }
         if !self.is_throttled {
@@ -153,7 +151,6 @@ impl MemoryUsage {
 
     pub(super) fn record_read(&mut self, bytes: usize, now_ms: u64) {
         self.progressed_at_ms = now_ms;
-        self.was_stuck = false;
         self.read_bytes += bytes as u64;
     }
 
@@ -217,11 +214,7 @@ mod tests {
             memory.measure_stall(BYTES, Forwarding::HasUnsentInput, 92_000),
             2000
         );
-        assert!(memory.allows_read(102_000, true));
-        memory.was_stuck = true;
-        assert!(!memory.allows_read(102_000, true));
         memory.record_read(1, 102_000);
-        assert!(memory.allows_read(102_000, true));
         assert_eq!(
             memory.measure_stall(BYTES, Forwarding::HasUnsentInput, 103_000),
             1000
