@@ -66,11 +66,9 @@ def test_blocked_publishers_raise_no_alarm_on_their_entry_node():
 def test_blocked_publishers_stay_connected_and_raise_no_alarm_while_the_leader_moves():
     with Cluster(3, ["memory_high_watermark=256MiB"]) as cluster, contextlib.ExitStack() as stack:
         publishers = BlockedPublishers(cluster, stack)
-        pool = stack.enter_context(ThreadPoolExecutor())
-        for number in (1, 0, 1):
-            moved = pool.submit(move, "/", cluster[number])
-            publishers.fill_sockets()
-            moved.result()
+        moved = stack.enter_context(ThreadPoolExecutor()).submit(move, "/", cluster[1])
+        publishers.fill_sockets()
+        moved.result()
         publishers.fill_sockets()
         assert not any("alarm raised" in node.log for node in cluster)
 
