@@ -162,7 +162,8 @@ fn backlog_finding(blocked: &BlockedBacklog, blocked_count: u64) -> Finding {
         format_size(blocked.bytes)
     );
     let fix = format!(
-        "Add {resource}, or reduce {cause}. {} Publishing then resumes by itself.",
+        "Add {resource}, or reduce {cause}. {} Publishing then resumes by itself. If several backlogs \
+         are blocked, begin with the largest, which may be in another virtual host.",
         how_to_reduce(blocked.cause.kind)
     );
     let object_type = match blocked.backlog.kind {

@@ -113,6 +113,16 @@ impl Queue {
             || (self.has_dead_letter_exchange() && self.next_expiry().is_some_and(|at| at < time))
     }
 
+    /// Returns when time alone next removes a message: through its TTL, an age limit or the end of its delay.
+    pub(crate) fn next_removal_at(&self) -> Option<u64> {
+        let times = [
+            self.next_expiry(),
+            self.retention_deadline(),
+            self.next_delayed_message_due_at(),
+        ];
+        times.into_iter().flatten().min()
+    }
+
     /// Returns when the queue's next timer is due.
     pub(crate) fn next_timer_deadline(&self) -> Option<u64> {
         let (message_expiry, dead_letter_retry) = match self.pending_dead_letters.as_deref() {

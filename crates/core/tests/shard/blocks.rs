@@ -375,6 +375,22 @@ fn feed_until_held(world: &mut World, queue: &str) -> usize {
 }
 
 #[test]
+fn a_backlog_whose_messages_expire_soon_may_grow_like_a_consumed_one() {
+    for (ttl_ms, expected) in [(60_000, 60..70), (600_000, 14..18)] {
+        let mut world = world_with(&[], LOW_DISK);
+        world.declare_with(
+            "q",
+            true,
+            arguments(&[("x-message-ttl", Value::I32(ttl_ms))]),
+        );
+        feed(&mut world, "q", 1);
+        review(&mut world);
+        let count = feed_until_held(&mut world, "q");
+        assert!(expected.contains(&count), "{ttl_ms}: {count}");
+    }
+}
+
+#[test]
 fn a_backlog_at_its_length_limit_is_blocked_if_its_messages_get_larger() {
     let mut world = world_with(&[], Pressure::default());
     world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(500))]));

@@ -51,6 +51,7 @@ pub(crate) struct SegmentSpace {
 }
 
 impl SegmentSpace {
+    #[inline]
     pub(crate) fn disk_space_state(&self) -> Space {
         if self.is_disk_full.load(Ordering::Acquire) {
             Space::Full

@@ -263,7 +263,7 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     let headroom_bytes_max = free_bytes.saturating_sub(required_bytes) / 16;
     let new_length = length_with((expected / 4).min(headroom_bytes_max));
     let length_max = match excess {
-        ExcessSpace::Release => length_with(expected),
+        ExcessSpace::Release => length_with(expected / 2),
         ExcessSpace::Keep => u64::MAX,
     };
     for (_, reserve) in journal.checkpoint_reserve_files() {

@@ -143,6 +143,16 @@ impl Pager {
         self.is_stalled.load(Ordering::Acquire)
     }
 
+    /// Whether `paging_bytes_max` allows `bytes` more.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        self.state.lock().used_bytes + bytes <= self.bytes_max
+    }
+
+    /// The messages that wait for the writer.
+    pub(crate) fn unwritten_bytes(&self) -> u64 {
+        self.pending_bytes.load(Ordering::Relaxed)
+    }
+
     pub fn usage(&self) -> Usage {
         Usage {
             used_bytes: self.state.lock().used_bytes,

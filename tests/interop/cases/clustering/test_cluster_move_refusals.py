@@ -253,3 +253,23 @@ def test_a_move_raises_no_memory_alarm_and_is_refused_if_its_copy_does_not_fit(m
             assert "lacks the memory" in other.ctl("move_leader", other.name, code=REFUSED)
         assert ready(conn) == 140
         assert not any("alarm raised" in node.log for node in cluster)
+
+
+def test_only_a_forced_move_takes_messages_beyond_the_watermark_of_the_next_leader():
+    with Cluster(0, ["paging_bytes_max=0"]) as cluster:
+        leader = cluster.new_node([])
+        leader.init()
+        other = cluster.new_node(["memory_high_watermark=128MiB"])
+        other.join(leader.token())
+        cluster.wait_until_replicated()
+        move("/", leader)
+        conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        for number in range(100):
+            conn.publish(1, "", "q", bytes([number]) * (1 << 20))
+            assert ready(conn) == number + 1
+        refusal = other.ctl("move_leader", other.name, code=REFUSED)
+        assert "too little memory before its alarm" in refusal and "would be lost" not in refusal
+        assert cluster.leader() is leader
+        other.ctl("move_leader", other.name, "--force")
+        assert cluster.leader() is other and ready(conn) == 100

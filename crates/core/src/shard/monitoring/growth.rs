@@ -27,8 +27,10 @@ pub(super) struct Growth {
     sizes: PerResource<Size>,
     removed_count_at_start: u64,
     pub(super) sharing: Sharing,
-    /// Whether the backlog has a consumer or a reader, or messages have left it.
+    /// Whether the backlog has a consumer or a reader, or messages have left it or soon will.
     pub(super) is_drained: bool,
+    /// Whether a message was about to expire or become due at the last review.
+    pub(super) is_draining_soon: bool,
     pub(super) is_at_limit: bool,
     room_percent: Option<u64>,
     /// The largest recent size at that limit, and the reviews since it was reached.
@@ -99,6 +101,7 @@ impl Growth {
             removed_count_at_start: measurement.removed_count,
             sharing: Sharing::default(),
             is_drained: measurement.is_consumed(),
+            is_draining_soon: false,
             room_percent: measurement.room_percent,
             is_at_limit: measurement.is_at_limit,
             peak_bytes: 0,
@@ -112,8 +115,9 @@ impl Growth {
     pub(super) fn update(&mut self, measurement: &Measurement) {
         self.sizes.disk.update(measurement.disk_bytes);
         self.sizes.memory.update(measurement.memory_bytes);
-        self.is_drained =
-            measurement.is_consumed() || measurement.removed_count > self.removed_count_at_start;
+        self.is_drained = measurement.is_consumed()
+            || self.is_draining_soon
+            || measurement.removed_count > self.removed_count_at_start;
         if measurement.is_at_limit && !self.is_at_limit {
             self.sizes.disk.has_filled = true;
             self.sizes.memory.has_filled = true;

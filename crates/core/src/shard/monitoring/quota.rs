@@ -17,6 +17,8 @@ const NEAR_BYTES: u64 = 512 << 20;
 const COUNTED_BACKLOGS_MAX: usize = 10_000;
 /// The number of values that the stored debt of links can have.
 const LINK_DEBT_STEPS: u64 = 16;
+/// After this many level scans, about five seconds, the block ends without its margin.
+const LEVEL_SCANS_MAX: u32 = 50;
 
 #[derive(Debug)]
 pub(super) struct Quota {
@@ -25,6 +27,8 @@ pub(super) struct Quota {
     pub(super) is_reached: bool,
     /// The smallest result of a scan since the limit was reached.
     used_bytes_min: u64,
+    /// The scans in a row that have found a blocked virtual host below its limit, but no smaller than before.
+    level_scans: u32,
     /// The size with which `used_bytes` includes each backlog that got a message since the scan.
     counted_bytes: Map<BacklogId, u64>,
     pub(super) credit: StallCredit,
@@ -59,6 +63,7 @@ impl Quota {
             used_bytes,
             is_reached: used_bytes >= bytes_max,
             used_bytes_min: u64::MAX,
+            level_scans: 0,
             counted_bytes: Map::default(),
             credit: StallCredit::default(),
             link_credit: LinkCredit::default(),
@@ -138,14 +143,17 @@ impl Quota {
         self.largest_in_scan = self.largest_in_scan.max(backlog);
     }
 
-    /// A block ends only this far below the limit.
+    /// A block ends at once only this far below the limit.
     pub(super) fn resume_margin_bytes(&self) -> u64 {
         self.bytes_max / 20
     }
 
     /// Takes the result of a scan.
     pub(super) fn set_used_bytes(&mut self, used_bytes: u64) {
-        let margin = if self.is_reached {
+        let is_level = (self.used_bytes_min..self.bytes_max).contains(&used_bytes);
+        self.level_scans = if is_level { self.level_scans + 1 } else { 0 };
+        // The rest may never leave, such as a stream at its own limit.
+        let margin = if self.is_reached && self.level_scans < LEVEL_SCANS_MAX {
             self.resume_margin_bytes()
         } else {
             0
@@ -170,6 +178,22 @@ impl Quota {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_block_ends_if_the_use_stays_just_below_the_limit() {
+        let mut quota = Quota::new(1000, 1000);
+        let mut count_blocked_scans = |used_bytes| {
+            let is_blocked = |_: &u32| {
+                quota.set_used_bytes(used_bytes);
+                quota.is_reached
+            };
+            (0..100).filter(is_blocked).count()
+        };
+        assert_eq!(count_blocked_scans(1000), 100);
+        assert_eq!(count_blocked_scans(960), 50);
+        assert_eq!(count_blocked_scans(1000), 100);
+        assert_eq!(count_blocked_scans(949), 0);
+    }
 
     #[test]
     fn a_restart_keeps_a_partial_debt_of_links() {

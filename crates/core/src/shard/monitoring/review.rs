@@ -25,6 +25,8 @@ const INDIRECT_CAUSES_MAX: usize = 1000;
 const TINY_BLOCKS_MAX: usize = 1000;
 /// A reached quota can spare queues below this size.
 const SPARED_QUEUE_BYTES_MAX: u64 = 256 << 10;
+/// A backlog counts as being drained from this long before its first message expires or is due.
+const SOON_MS: u64 = 120_000;
 
 /// A backlog into which publishing is blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -294,12 +296,14 @@ impl Shard {
             }
         };
         let feeds_blocked_backlog = self.feeds_blocked_backlog(id);
+        let is_draining_soon = self.is_draining_soon(id);
         let blocks = &mut self.monitoring.blocks;
         let awaited = blocks.awaited_by(id);
         let Some(tracked) = blocks.tracked.get_mut(&id) else {
             return;
         };
         tracked.awaited = awaited;
+        tracked.growth.is_draining_soon = is_draining_soon;
         tracked.update(measurement, blocks.database_bytes);
         tracked.growth.count_review(blocks.pressure.disk);
         if blocks.blocked_count == 0 {
@@ -331,6 +335,20 @@ impl Shard {
         } else {
             blocks.forget(id);
         }
+    }
+
+    /// Whether a TTL, an age limit or a delay is about to remove the first messages of the backlog.
+    fn is_draining_soon(&self, id: BacklogId) -> bool {
+        let BacklogId::Queue(id) = id else {
+            return false;
+        };
+        let queues = &self.queues.by_id;
+        let end = u64::from(self.queues.arrival_second) * 1000 + SOON_MS;
+        queues.dormant(id).is_none()
+            && queues
+                .get(&id)
+                .and_then(Queue::next_removal_at)
+                .is_some_and(|at| at <= end)
     }
 
     /// Only new deduplication keys remove expired ones, so a blocked queue would not shrink otherwise.

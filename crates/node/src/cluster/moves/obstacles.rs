@@ -16,11 +16,14 @@ use crate::driver::Node;
 use crate::driver::move_state::MoveFailure;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
+use crate::resources::monitor::watermarks;
 
 const SERVICE: &str = "move-obstacles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a move that has failed is not tried again, unless it is forced.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// A smaller handoff is never refused for a lack of memory or disk space.
+const IGNORED_BYTES: u64 = 8 << 20;
 
 /// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
@@ -143,7 +146,6 @@ pub(super) fn too_large_reason(node: &Node) -> String {
 
 /// Whether a handoff of about `bytes` is small, or leaves a tenth of the machine's memory free.
 pub(super) fn fits_in_memory(node: &Node, bytes: u64) -> bool {
-    const IGNORED_BYTES: u64 = 8 << 20;
     let usage = node.alarms.usage();
     bytes < IGNORED_BYTES
         || usage.memory_total == 0
@@ -156,6 +158,30 @@ pub(super) fn low_memory_reason(bytes: u64) -> String {
         menzil_base::host::node_name(),
         bytes >> 20
     )
+}
+
+/// Returns why this node has no room to keep a handoff of about `bytes`, whose memory it has reserved.
+pub(super) fn find_shortage(node: &Node, bytes: u64) -> Option<String> {
+    if bytes < IGNORED_BYTES {
+        return None;
+    }
+    let total_bytes = node.moves.receive_budget.reserved_bytes();
+    let usage = node.alarms.usage();
+    let (fits, resource) = if node.pager.has_room_for(total_bytes) {
+        let needed_bytes = total_bytes + node.pager.unwritten_bytes();
+        (watermarks::has_disk_room(node, needed_bytes), "disk space")
+    } else {
+        let needed_bytes = usage.memory_used + total_bytes + total_bytes / 4;
+        (needed_bytes <= usage.memory_limit, "memory")
+    };
+    (!fits).then(|| {
+        format!(
+            "{} MiB of transient messages would leave {} too little {resource} before its alarm; \
+             consume some, or force the move, which keeps them",
+            bytes >> 20,
+            menzil_base::host::node_name()
+        )
+    })
 }
 
 pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {

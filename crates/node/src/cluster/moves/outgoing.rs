@@ -309,7 +309,14 @@ impl Move {
             && self.node.keeps_connections()
             && !matches!(refusal, Refusal::Disabled);
         let reason = refusal.to_string();
-        if self.is_forced() || (messages.is_none() && !protects_connections) {
+        if self.is_forced() && !self.was_forced {
+            // The voters may accept a forced move, which the next attempt is.
+            return;
+        }
+        if matches!(refusal, Refusal::NoRoom(_)) {
+            self.give_up(cluster, &reason);
+            self.apply_decision(cluster, Decision::Stay);
+        } else if self.is_forced() || (messages.is_none() && !protects_connections) {
             self.transfer_without_handoff(cluster, &reason).await;
         } else {
             self.give_up(cluster, &losses::explain(messages, &reason));

@@ -138,7 +138,15 @@ impl Search {
         let started_at = Instant::now();
         let group = self.leadership.group;
         let term = self.leadership.raft_term();
-        let connect = Box::pin(Successor::connect(node, cluster, to, group, term, bytes));
+        let connect = Box::pin(Successor::connect(
+            node,
+            cluster,
+            to,
+            group,
+            term,
+            bytes,
+            self.is_forced,
+        ));
         let refusal = match while_alive(cluster, to, connect).await {
             Ok(successor) => return Some(successor),
             Err(refusal) => refusal,
@@ -195,7 +203,10 @@ impl Search {
         }
         let classify = |Candidate { id, is_ready }| {
             let answer = self.answers.get(&id);
-            let has_refused = matches!(answer, Some(Refusal::Disabled | Refusal::Refused(_)));
+            let has_refused = matches!(
+                answer,
+                Some(Refusal::Disabled | Refusal::Refused(_) | Refusal::NoRoom(_))
+            );
             let state = match (is_ready, has_refused) {
                 (true, false) => VoterState::Ready,
                 (true, true) => VoterState::Refusing,

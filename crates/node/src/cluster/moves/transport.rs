@@ -4,7 +4,8 @@
 //! and sends the remainder.
 //!
 //! ```text
-//! offer              leader: version group term estimated_bytes     successor: answer
+//! offer              leader: version group term estimated_bytes
+//!                            is_forced                              successor: answer
 //! each copied part   leader: length:u64 part                        successor: answer
 //! after the commit   leader: 0:u64, length:u64 shard,
 //!                            length:u64 clients                     successor: answer
@@ -12,7 +13,7 @@
 //! answer  := working* verdict [reason]
 //! clients := facts count (node number connection state)*            numbers are varints
 //! ```
-//! Version 1, which release 0.3.0 speaks, has no copied parts, no `0:u64` and no `working`.
+//! Version 1, which release 0.3.0 speaks, has no `is_forced`, no copied parts, no `0:u64` and no `working`.
 //!
 //! Invariant: the successor keeps a handoff only once it has all of it and has decoded it.
 
@@ -59,12 +60,15 @@ const DISABLED: u8 = 1;
 const REFUSED: u8 = 2;
 /// The successor is receiving, decoding or waiting for memory, and its verdict follows.
 const WORKING: u8 = 3;
+const NO_ROOM: u8 = 4;
 
 /// Why a successor does not take a handoff.
 pub(super) enum Refusal {
     /// The successor has `cluster_keep_connections` turned off.
     Disabled,
     Refused(String),
+    /// The handoff would take the successor too close to an alarm. It would accept a forced move.
+    NoRoom(String),
     /// The connection has failed. Another attempt may succeed.
     Failed(io::Error),
 }
@@ -84,6 +88,7 @@ impl Successor {
         group: GroupId,
         term: u64,
         bytes: u64,
+        is_forced: bool,
     ) -> Result<Self, Refusal> {
         let version = if node.has_feature_level(feature_level::RELEASE_0_4) {
             VERSION
@@ -93,6 +98,9 @@ impl Successor {
         let mut stream = Box::new(cluster.peers.open(to, SERVICE).await?);
         let mut offer = Vec::new();
         put_numbers([version, group.0, term, bytes], &mut offer);
+        if version == VERSION {
+            offer.put_varint(is_forced.into());
+        }
         write_frame(&mut stream, &offer).await?;
         let mut successor = Self { stream, version };
         successor.send(node, &[]).await?;
@@ -156,6 +164,7 @@ async fn read_verdict(
             Some((&WORKING, _)) => note_progress(),
             Some((&ACCEPTED, _)) => return Ok(()),
             Some((&DISABLED, _)) => return Err(Refusal::Disabled),
+            Some((&NO_ROOM, reason)) => return Err(Refusal::NoRoom(text_of(reason))),
             Some((_, reason)) => return Err(Refusal::Refused(text_of(reason))),
             None => return Err(Refusal::Refused(String::new())),
         }
@@ -172,7 +181,7 @@ impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Disabled => f.write_str("cluster_keep_connections is off on the next leader"),
-            Self::Refused(reason) => f.write_str(reason),
+            Self::Refused(reason) | Self::NoRoom(reason) => f.write_str(reason),
             Self::Failed(error) => write!(f, "the connection to the next leader failed: {error}"),
         }
     }
@@ -252,15 +261,13 @@ async fn handle_connection(
 }
 
 async fn send_refusal(stream: &mut PeerStream, refusal: Refusal) {
-    let mut frame = Vec::new();
-    match refusal {
-        Refusal::Disabled => frame.push(DISABLED),
-        Refusal::Refused(reason) => {
-            frame.push(REFUSED);
-            frame.extend_from_slice(reason.as_bytes());
-        }
+    let (verdict, reason) = match refusal {
+        Refusal::Disabled => (DISABLED, String::new()),
+        Refusal::Refused(reason) => (REFUSED, reason),
+        Refusal::NoRoom(reason) => (NO_ROOM, reason),
         Refusal::Failed(_) => return,
-    }
+    };
+    let frame = [&[verdict], reason.as_bytes()].concat();
     let _ = write_frame(stream, &frame).await;
 }
 
@@ -272,6 +279,7 @@ async fn receive(
     stream: &mut PeerStream,
 ) -> Result<(GroupId, Handoff, impl Send + use<>), Refusal> {
     let offer = unless_silent(read_frame(stream, MESSAGE_BYTES_MAX)).await?;
+    let mut offer = Reader::new(&offer);
     let Some(
         [
             version @ (VERSION_WITHOUT_COPY | VERSION),
@@ -279,10 +287,11 @@ async fn receive(
             term,
             bytes,
         ],
-    ) = read_numbers(&mut Reader::new(&offer))
+    ) = read_numbers(&mut offer)
     else {
         return Err(unreadable("this version of the handoff"));
     };
+    let is_unforced = offer.varint().is_ok_and(|is_forced| is_forced == 0);
     check_offer(node, bytes)?;
 
     let mut receiver = Receiver {
@@ -294,6 +303,9 @@ async fn receive(
     let reserved = receiver
         .work(node.moves.receive_budget.reserve(bytes))
         .await?;
+    if is_unforced && let Some(reason) = obstacles::find_shortage(node, bytes) {
+        return Err(Refusal::NoRoom(reason));
+    }
     receiver
         .work(await_current_catalog(node, cluster))
         .await??;

@@ -167,6 +167,15 @@ pub fn measure_disk_now(node: &Node) -> (Stage, u64) {
     )
 }
 
+/// Whether a backlog of `bytes` more would leave other traffic [`DiskHeadroom::reserved_bytes`].
+pub(crate) fn has_disk_room(node: &Node, bytes: u64) -> bool {
+    let limit = node.alarms.usage().disk_free_limit;
+    let kept_bytes =
+        limit + disk_margins(node, limit).blocking / 2 + node.journal.upcoming_checkpoint_bytes();
+    let free_bytes = node.journal.free_bytes();
+    limit == 0 || free_bytes.is_none_or(|free| bytes <= free.saturating_sub(kept_bytes))
+}
+
 fn disk_margins(node: &Node, limit: u64) -> Margins {
     Margins::for_disk(limit, node.settings.segment_bytes.0, volume_bytes(node))
 }
