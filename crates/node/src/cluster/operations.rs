@@ -32,7 +32,7 @@ use crate::metadata::changes::change_catalog;
 
 /// The last sentence of a refusal to move a leader.
 pub const FORCE_ADVICE: &str =
-    "Remove the cause or let consumers empty the queues, or use --force to accept the loss";
+    "Remove the cause or let consumers empty the queues, or use --force to accept that outcome";
 
 const UPKEEP_EVERY: Duration = Duration::from_millis(250);
 /// The most virtual hosts that one error or status text lists.

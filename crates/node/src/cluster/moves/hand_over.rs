@@ -266,7 +266,7 @@ pub(super) fn cancel(node: &Node, cluster: &Cluster, reason: &str) {
         return;
     }
     log::warn(
-        "the node stays in service, because its virtual hosts cannot move without a loss",
+        "the node stays in service, because its virtual hosts cannot move safely",
         &[("why", &reason)],
     );
     node.moves.hand_over.lock().refusal = Some(reason.to_owned());

@@ -176,8 +176,7 @@ pub(super) fn find_shortage(node: &Node, bytes: u64) -> Option<String> {
     };
     (!fits).then(|| {
         format!(
-            "{} MiB of transient messages would leave {} too little {resource} before its alarm; \
-             consume some, or force the move, which keeps them",
+            "{} MiB of transient messages would leave {} too little {resource} before its alarm",
             bytes >> 20,
             menzil_base::host::node_name()
         )

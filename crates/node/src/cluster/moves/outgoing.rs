@@ -762,7 +762,6 @@ async fn delay_export_for_test() {
     }
 }
 
-const LEADER_STAYS: &str =
-    "a virtual host stays with its leader, because a move would lose messages";
+const LEADER_STAYS: &str = "a virtual host stays with its leader, because it cannot move safely";
 const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient messages; \
                               unacknowledged messages will be delivered again";

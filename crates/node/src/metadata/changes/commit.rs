@@ -184,6 +184,7 @@ impl<'a> CatalogLock<'a> {
         let catalog = Arc::new(catalog);
         // The lock keeps a checkpoint from seeing the record without the new catalog.
         let mut appended = store.appended.lock();
+        let had_import = appended.pending_import.iter().len() > 0;
         node.log.append_to_catalog(record);
         *appended = Arc::clone(&catalog);
         drop(appended);
@@ -193,6 +194,10 @@ impl<'a> CatalogLock<'a> {
         node.log.sync_journal(ShardId::CATALOG);
         review::before_change(node, changed);
         *store.committed.lock() = catalog;
+        if had_import {
+            // The definitions of a finished import would otherwise count until the next checkpoint.
+            store.recompute_size();
+        }
         apply_committed_change(node, changed);
         Ok(())
     }
