@@ -42,6 +42,11 @@ pub trait Pager: fmt::Debug + Send + Sync {
         self.store(message)
     }
 
+    /// Returns the disk space that the queue's messages keep in use beyond their own size.
+    fn unused_bytes(&self, _queue: QueueId) -> u64 {
+        0
+    }
+
     /// Increments the reference count of a paged-out message.
     fn retain(&self, origin: Origin);
 

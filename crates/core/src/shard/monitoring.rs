@@ -39,6 +39,7 @@ mod story;
 pub(crate) mod summary;
 mod survey;
 mod trace;
+mod tracked;
 mod traffic;
 mod unlimited;
 mod unroutable;

@@ -12,7 +12,7 @@ mod snapshot_throttle;
 mod stages;
 pub(crate) mod stored_blocks;
 mod subscribers;
-mod unacked;
+pub(crate) mod unacked;
 mod uncommitted;
 pub mod watermarks;
 

@@ -9,6 +9,7 @@
 //! shard to which a file belongs.
 
 mod file;
+mod holdings;
 mod inflow;
 mod layout;
 mod reader;
@@ -29,6 +30,7 @@ use menzil_model::{Message, QueueId};
 use parking_lot::{Condvar, Mutex};
 
 use file::{Address, PagingFile, pending_cost};
+use holdings::Holdings;
 use layout::RecordNumber;
 pub(crate) use reader::{ReadRecord, shared_bytes};
 use recent::RecentMessages;
@@ -74,6 +76,7 @@ struct State {
     next_file: u64,
     /// Bytes of the blocks in use.
     used_bytes: u64,
+    holdings: Holdings,
     /// Files that nothing refers to. The writer closes them, which may take long.
     files_to_close: Vec<PagingFile>,
     /// Whether some files have free blocks to return to the file system.
@@ -192,7 +195,7 @@ impl Pager {
 
     /// Removes one reference to each message, and closes the files that become unused.
     fn release(&self, origins: &[Origin]) {
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         let had_work = state.has_space_to_free();
         for origin in origins {
             let address = Address::from_origin(*origin);
@@ -201,10 +204,11 @@ impl Pager {
             };
             let freed = file.release(address);
             let is_unused = file.used_bytes() == 0;
+            state.holdings.remove(file, address, freed);
             state.used_bytes -= freed;
             state.has_holes |= freed > 0;
             if is_unused {
-                self.close(&mut state, address.file);
+                self.close(state, address.file);
             }
         }
         if !had_work && state.has_space_to_free() {
@@ -249,11 +253,22 @@ impl State {
                 .is_some_and(|file| file.layout.decide_to_share(queue, stored.record));
         let candidates = [may_share.then_some(stored.origin), stored.copy];
         candidates.into_iter().flatten().find(|origin| {
-            let address = Address::from_origin(*origin);
-            self.files
-                .get_mut(&address.file)
-                .is_some_and(|file| file.owner == owner && file.retain(address))
+            let file = self.files.get(&Address::from_origin(*origin).file);
+            file.is_some_and(|file| file.owner == owner) && self.retain(*origin)
         })
+    }
+
+    /// Adds a reference to a record. Returns false if the record is freed.
+    fn retain(&mut self, origin: Origin) -> bool {
+        let address = Address::from_origin(origin);
+        let Some(file) = self.files.get_mut(&address.file) else {
+            return false;
+        };
+        let is_retained = file.retain(address);
+        if is_retained {
+            self.holdings.add(file, address, 0);
+        }
+        is_retained
     }
 
     /// Returns the number of the file that a shard appends to, and starts a new file if necessary.
@@ -283,7 +298,9 @@ impl State {
         let before = file.used_bytes();
         let (address, record) = file.append(number, queue, message, bytes);
         let origin = address.to_origin();
-        self.used_bytes += file.used_bytes() - before;
+        let added_bytes = file.used_bytes() - before;
+        self.used_bytes += added_bytes;
+        self.holdings.add(file, address, added_bytes);
         match self.recent.get_mut(message) {
             Some(stored) if is_small(bytes) => stored.copy = Some(origin),
             Some(_) | None => self
@@ -339,10 +356,12 @@ impl menzil_core::Pager for ShardPager {
     }
 
     fn retain(&self, origin: Origin) {
-        let address = Address::from_origin(origin);
-        if let Some(file) = self.pager.state.lock().files.get_mut(&address.file) {
-            file.retain(address);
-        }
+        self.pager.state.lock().retain(origin);
+    }
+
+    fn unused_bytes(&self, queue: QueueId) -> u64 {
+        let state = self.pager.state.lock();
+        state.holdings.unused_bytes(self.owner, queue)
     }
 
     fn release(&self, origins: &[Origin]) {
@@ -354,6 +373,7 @@ impl Drop for ShardPager {
     fn drop(&mut self) {
         let mut state = self.pager.state.lock();
         state.current_files.remove(&self.owner);
+        state.holdings.remove_shard(self.owner);
         let numbers: Vec<u64> = state
             .files
             .iter()

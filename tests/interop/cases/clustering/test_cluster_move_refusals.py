@@ -13,6 +13,7 @@ import rawamqp
 import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
 from conftest import ready_count
+from support.backlogs import PERSISTENT, deliveries, fill
 from support.cluster_traffic import add_vhost, move
 from support.polling import until
 
@@ -255,21 +256,38 @@ def test_a_move_raises_no_memory_alarm_and_is_refused_if_its_copy_does_not_fit(m
         assert not any("alarm raised" in node.log for node in cluster)
 
 
-def test_only_a_forced_move_takes_messages_beyond_the_watermark_of_the_next_leader():
-    with Cluster(0, ["paging_bytes_max=0"]) as cluster:
+@contextlib.contextmanager
+def unequal_cluster(settings, watermark):
+    """Yields a cluster, its follower with a low watermark, and a connection to the leader, which has the queue `q`."""
+    with Cluster(0, settings) as cluster:
         leader = cluster.new_node([])
         leader.init()
-        other = cluster.new_node(["memory_high_watermark=128MiB"])
+        other = cluster.new_node([f"memory_high_watermark={watermark}"])
         other.join(leader.token())
         cluster.wait_until_replicated()
         move("/", leader)
         conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
         conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        yield cluster, other, conn
+
+
+def test_only_a_forced_move_takes_messages_beyond_the_watermark_of_the_next_leader():
+    with unequal_cluster(["paging_bytes_max=0"], "128MiB") as (cluster, other, conn):
         for number in range(100):
             conn.publish(1, "", "q", bytes([number]) * (1 << 20))
             assert ready(conn) == number + 1
         refusal = other.ctl("move_leader", other.name, code=REFUSED)
         assert "too little memory before its alarm" in refusal and "would be lost" not in refusal
-        assert cluster.leader() is leader
+        assert cluster.leader() is not other
         other.ctl("move_leader", other.name, "--force")
         assert cluster.leader() is other and ready(conn) == 100
+
+
+def test_a_move_is_refused_while_the_next_leader_lacks_memory_for_the_unacknowledged_deliveries():
+    count = 320_000
+    with unequal_cluster([], "64MiB") as (cluster, other, conn):
+        fill(conn, "q", count, 8, PERSISTENT)
+        conn.send(1, "basic.consume", queue="q", nowait=True)
+        assert len(list(deliveries(conn, count))) == count
+        assert "too little memory before its alarm" in other.ctl("move_leader", other.name, code=REFUSED)
+        assert cluster.leader() is not other

@@ -1,9 +1,9 @@
 //! The growth of one backlog while memory or disk space is near its limit (ADR 0022).
 
 use super::backlog::Measurement;
-use super::blocks::Block;
 use super::pressure::{PerResource, Resource, Stage, Weight};
 use super::sharing::Sharing;
+use super::tracked::Block;
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
 pub(super) const IGNORED_GROWTH_BYTES: u64 = 1 << 20;
@@ -134,6 +134,13 @@ impl Growth {
         if measurement.has_consumer && self.growth_bytes() <= IGNORED_GROWTH_BYTES {
             self.recovered_bytes = self.growth_bytes_max;
         }
+    }
+
+    pub(super) fn add_earlier_disk_bytes(&mut self, bytes: u64) {
+        let size = &mut self.sizes.disk;
+        size.bytes += bytes;
+        size.bytes_min += bytes;
+        size.blocking_bytes_min += bytes;
     }
 
     pub(super) fn count_review(&mut self, disk: Stage) {

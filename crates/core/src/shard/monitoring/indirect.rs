@@ -8,11 +8,11 @@
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, Measurement};
-use super::blocks::TrackedBacklog;
 use super::collection::CollectionShare;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pinned::Pinned;
 use super::pressure::Resource;
+use super::tracked::TrackedBacklog;
 use crate::queue::QueueTable;
 use crate::shard::Shard;
 

@@ -6,11 +6,12 @@ use menzil_model::{ConnectionId, QueueId};
 use super::backlog::{
     BacklogId, BacklogName, ENTRY_BYTES, Measurement, QUEUE_MEMORY_BYTES, has_own_limit,
 };
-use super::blocks::{Block, BlockReason, TrackedBacklog, block_reason, dead_letter_route};
+use super::blocks::{BlockReason, block_reason, dead_letter_route};
 use super::excess::Exemption;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::{Resource, Stage};
 use super::stall::{StallCredit, StallLimit, Target};
+use super::tracked::{Block, TrackedBacklog};
 use crate::api::Log;
 use crate::queue::{DeadLetterSettings, QueueRole};
 use crate::shard::Shard;

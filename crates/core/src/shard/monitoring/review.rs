@@ -304,6 +304,11 @@ impl Shard {
         };
         tracked.awaited = awaited;
         tracked.growth.is_draining_soon = is_draining_soon;
+        if let BacklogId::Queue(queue) = id
+            && let Some(pager) = self.queues.page_budget.message_pager()
+        {
+            tracked.set_unused_paged_bytes(pager.unused_bytes(queue));
+        }
         tracked.update(measurement, blocks.database_bytes);
         tracked.growth.count_review(blocks.pressure.disk);
         if blocks.blocked_count == 0 {

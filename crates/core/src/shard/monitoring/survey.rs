@@ -6,9 +6,9 @@
 use menzil_model::QueueId;
 
 use super::backlog::{BacklogId, BacklogName, Measurement};
-use super::blocks::TrackedBacklog;
 use super::growth::IGNORED_GROWTH_BYTES;
 use super::pressure::Resource;
+use super::tracked::TrackedBacklog;
 use crate::shard::{QUEUES_PER_SCAN, Shard};
 
 /// Smaller backlogs cost more to track than they take.

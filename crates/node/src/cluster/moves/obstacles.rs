@@ -160,25 +160,29 @@ pub(super) fn low_memory_reason(bytes: u64) -> String {
     )
 }
 
-/// Returns why this node has no room to keep a handoff of about `bytes`, whose memory it has reserved.
-pub(super) fn find_shortage(node: &Node, bytes: u64) -> Option<String> {
-    if bytes < IGNORED_BYTES {
-        return None;
-    }
-    let total_bytes = node.moves.receive_budget.reserved_bytes();
+/// Returns why this node has no room to keep a handoff of about `bytes`, whose unfinished deliveries take
+/// `delivery_bytes` of memory. The caller has reserved the larger of the two.
+pub(super) fn find_shortage(node: &Node, bytes: u64, delivery_bytes: u64) -> Option<String> {
+    let reserved_bytes = node.moves.receive_budget.reserved_bytes();
+    let other_bytes = reserved_bytes.saturating_sub(bytes.max(delivery_bytes));
+    let is_paged = node.pager.has_room_for(bytes + other_bytes);
+    let memory_bytes = delivery_bytes + if is_paged { 0 } else { bytes };
+
     let usage = node.alarms.usage();
-    let (fits, resource) = if node.pager.has_room_for(total_bytes) {
-        let needed_bytes = total_bytes + node.pager.unwritten_bytes();
-        (watermarks::has_disk_room(node, needed_bytes), "disk space")
-    } else {
-        let needed_bytes = usage.memory_used + total_bytes + total_bytes / 4;
-        (needed_bytes <= usage.memory_limit, "memory")
-    };
-    (!fits).then(|| {
+    let needed_bytes = usage.memory_used + other_bytes + memory_bytes + memory_bytes / 4;
+    let name = menzil_base::host::node_name();
+    if memory_bytes >= IGNORED_BYTES && needed_bytes > usage.memory_limit {
+        return Some(format!(
+            "{} MiB of transient messages or unacknowledged deliveries would leave {name} too \
+             little memory before its alarm",
+            memory_bytes >> 20
+        ));
+    }
+    let disk_bytes = bytes + other_bytes + node.pager.unwritten_bytes();
+    (is_paged && bytes >= IGNORED_BYTES && !watermarks::has_disk_room(node, disk_bytes)).then(|| {
         format!(
-            "{} MiB of transient messages would leave {} too little {resource} before its alarm",
-            bytes >> 20,
-            menzil_base::host::node_name()
+            "{} MiB of transient messages would leave {name} too little disk space before its alarm",
+            bytes >> 20
         )
     })
 }

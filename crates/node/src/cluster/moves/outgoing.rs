@@ -313,13 +313,12 @@ impl Move {
             // The voters may accept a forced move, which the next attempt is.
             return;
         }
-        if matches!(refusal, Refusal::NoRoom(_)) {
-            self.give_up(cluster, &reason);
-            self.apply_decision(cluster, Decision::Stay);
-        } else if self.is_forced() || (messages.is_none() && !protects_connections) {
+        if self.is_forced() || (messages.is_none() && !protects_connections) {
             self.transfer_without_handoff(cluster, &reason).await;
         } else {
-            self.give_up(cluster, &losses::explain(messages, &reason));
+            // A forced move would keep the messages for which there is no room.
+            let at_risk = messages.filter(|_| !matches!(refusal, Refusal::NoRoom(_)));
+            self.give_up(cluster, &losses::explain(at_risk, &reason));
             self.apply_decision(cluster, Decision::Stay);
         }
     }

@@ -148,10 +148,8 @@ async fn send_copy(node: &Node, to: NodeId, mut request: Box<PeerStream>) -> Res
         .cluster_move_bytes_max
         .0
         .min(shard.len() as u64);
-    // The leader has already changed, so a refusal would lose the messages.
-    let is_forced = true;
-    let mut successor =
-        Successor::connect(node, cluster, to, group, term, bytes, is_forced).await?;
+    // This counts as forced: the leader has already changed, so a refusal would lose the messages.
+    let mut successor = Successor::connect(node, cluster, to, group, term, bytes, None).await?;
     successor.finish(node, &shard, &clients).await
 }
 

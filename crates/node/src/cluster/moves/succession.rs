@@ -24,6 +24,7 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::move_state::FailedAttempts;
 use crate::driver::shard_driver::ShardDriver;
+use crate::resources::monitor::unacked;
 
 /// How long an attempt waits for the voters that have not answered its first round.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
@@ -138,6 +139,7 @@ impl Search {
         let started_at = Instant::now();
         let group = self.leadership.group;
         let term = self.leadership.raft_term();
+        let delivery_bytes = (!self.is_forced).then(|| unacked::delivery_bytes(&self.shard));
         let connect = Box::pin(Successor::connect(
             node,
             cluster,
@@ -145,7 +147,7 @@ impl Search {
             group,
             term,
             bytes,
-            self.is_forced,
+            delivery_bytes,
         ));
         let refusal = match while_alive(cluster, to, connect).await {
             Ok(successor) => return Some(successor),

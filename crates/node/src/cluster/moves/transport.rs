@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! offer              leader: version group term estimated_bytes
-//!                            is_forced                              successor: answer
+//!                            [delivery_bytes]                       successor: answer
 //! each copied part   leader: length:u64 part                        successor: answer
 //! after the commit   leader: 0:u64, length:u64 shard,
 //!                            length:u64 clients                     successor: answer
@@ -13,7 +13,8 @@
 //! answer  := working* verdict [reason]
 //! clients := facts count (node number connection state)*            numbers are varints
 //! ```
-//! Version 1, which release 0.3.0 speaks, has no `is_forced`, no copied parts, no `0:u64` and no `working`.
+//! Only a move that is not forced has `delivery_bytes`, and only that may be refused for lack of room.
+//! Version 1, which release 0.3.0 speaks, has no `delivery_bytes`, no copied parts, no `0:u64` and no `working`.
 //!
 //! Invariant: the successor keeps a handoff only once it has all of it and has decoded it.
 
@@ -81,6 +82,7 @@ pub(super) struct Successor {
 
 impl Successor {
     /// Connects to the node `to`, offers a handoff of about `bytes`, and waits for its acceptance.
+    /// `delivery_bytes` is the memory of its unfinished deliveries, or `None` if the move is forced.
     pub(super) async fn connect(
         node: &Node,
         cluster: &Cluster,
@@ -88,7 +90,7 @@ impl Successor {
         group: GroupId,
         term: u64,
         bytes: u64,
-        is_forced: bool,
+        delivery_bytes: Option<u64>,
     ) -> Result<Self, Refusal> {
         let version = if node.has_feature_level(feature_level::RELEASE_0_4) {
             VERSION
@@ -98,8 +100,10 @@ impl Successor {
         let mut stream = Box::new(cluster.peers.open(to, SERVICE).await?);
         let mut offer = Vec::new();
         put_numbers([version, group.0, term, bytes], &mut offer);
-        if version == VERSION {
-            offer.put_varint(is_forced.into());
+        if version == VERSION
+            && let Some(bytes) = delivery_bytes
+        {
+            offer.put_varint(bytes);
         }
         write_frame(&mut stream, &offer).await?;
         let mut successor = Self { stream, version };
@@ -291,7 +295,7 @@ async fn receive(
     else {
         return Err(unreadable("this version of the handoff"));
     };
-    let is_unforced = offer.varint().is_ok_and(|is_forced| is_forced == 0);
+    let delivery_bytes = offer.varint().ok();
     check_offer(node, bytes)?;
 
     let mut receiver = Receiver {
@@ -300,10 +304,13 @@ async fn receive(
         version,
         reported_at: Instant::now(),
     };
+    let reserved_bytes = bytes.max(delivery_bytes.unwrap_or_default());
     let reserved = receiver
-        .work(node.moves.receive_budget.reserve(bytes))
+        .work(node.moves.receive_budget.reserve(reserved_bytes))
         .await?;
-    if is_unforced && let Some(reason) = obstacles::find_shortage(node, bytes) {
+    if let Some(delivery_bytes) = delivery_bytes
+        && let Some(reason) = obstacles::find_shortage(node, bytes, delivery_bytes)
+    {
         return Err(Refusal::NoRoom(reason));
     }
     receiver

@@ -48,6 +48,16 @@ pub(super) fn limit_starting_shard(node: &Node, shard: &ShardDriver) {
     }
 }
 
+/// Estimates the memory of a shard's unacknowledged deliveries and waiting retries.
+pub(crate) fn delivery_bytes(shard: &ShardDriver) -> u64 {
+    shard.inspect(|shard| {
+        let mut unacked = UnackedUsage::default();
+        shard.measure_unacked(&mut unacked);
+        let retry_count: u64 = shard.count_waiting_retries().sum();
+        unacked.total() * DELIVERY_BYTES + retry_count * RETRY_BYTES
+    })
+}
+
 fn is_memory_short(usage: &ResourceUsage, was_short: bool) -> bool {
     let percent = if was_short {
         END_PERCENT

@@ -28,6 +28,8 @@ pub(super) struct Layout {
     end: u64,
     common: Extent,
     queues: Map<QueueId, QueueLayout>,
+    /// The start of each extent, in order, and its queue. A common extent has none.
+    extents: Vec<(u64, Option<QueueId>)>,
 }
 
 /// Identifies a record by the queue that stored it, and its number among that queue's records.
@@ -57,6 +59,12 @@ impl Layout {
         self.end
     }
 
+    /// Returns the queue whose own extent contains the offset.
+    pub(super) fn queue_at(&self, offset: u64) -> Option<QueueId> {
+        let count = self.extents.partition_point(|(start, _)| *start <= offset);
+        self.extents.get(count.checked_sub(1)?)?.1
+    }
+
     /// Returns the offset and the number of a new record. `is_in_use` tells whether the block that
     /// contains an offset has references.
     pub(super) fn allocate(
@@ -69,7 +77,8 @@ impl Layout {
         own.record_count += 1;
         own.extent.stored_bytes += bytes;
         let number = own.record_count;
-        let extent = if own.extent.stored_bytes <= COMMON_BYTES_MAX {
+        let is_common = own.extent.stored_bytes <= COMMON_BYTES_MAX;
+        let extent = if is_common {
             self.common.stored_bytes += bytes;
             &mut self.common
         } else {
@@ -85,6 +94,10 @@ impl Layout {
             // The last extent of the file grows in place.
             if free.end != self.end {
                 free.start = self.end;
+            }
+            let owner = (!is_common).then_some(queue);
+            if self.extents.last().is_none_or(|(_, last)| *last != owner) {
+                self.extents.push((self.end, owner));
             }
             let extent_bytes = extent.stored_bytes.min(EXTENT_BYTES_MAX).max(bytes);
             free.end = (free.start + extent_bytes).next_multiple_of(BLOCK_BYTES);

@@ -145,6 +145,25 @@ fn a_slow_queue_does_not_keep_the_space_of_a_fast_one() {
 }
 
 #[test]
+fn the_blocks_that_small_messages_keep_count_for_their_queue() {
+    let pager = Pager::new(PathBuf::new(), u64::MAX / 2);
+    let shard = pager.for_shard().unwrap();
+    let store = |queue, bytes| shard.store_for_queue(QueueId(queue), &message(0, bytes));
+    let (mut large, mut small) = (Vec::new(), Vec::new());
+    for _ in 0..1000 {
+        large.extend(store(1, 8000));
+        small.extend(store(1, 40));
+        store(2, 1000).unwrap();
+    }
+    assert!(shard.unused_bytes(QueueId(1)) < 50_000);
+    shard.release(&large);
+    assert!((4_000_000..4_300_000).contains(&shard.unused_bytes(QueueId(1))));
+    assert!(shard.unused_bytes(QueueId(2)) < 50_000);
+    shard.release(&small);
+    assert_eq!(shard.unused_bytes(QueueId(1)), 0);
+}
+
+#[test]
 fn short_queues_share_blocks_and_a_fan_out_shares_records() {
     let pager = Pager::new(PathBuf::new(), u64::MAX / 2);
     let shard = pager.for_shard().unwrap();
