@@ -424,11 +424,13 @@ impl Forwarder {
             Destination::Connected(end) if self.window.can_send() => end,
             // Another node or broker reports a block only after the messages were sent.
             Destination::Connected(end) if self.window.refusal.is_none() => {
-                let reason = match end.publish_capacity() {
-                    Err(reason) if self.window.in_flight() > 0 => Some(reason.to_owned()),
-                    Ok(_) | Err(_) => None,
+                let unanswered = match &*end {
+                    BrokerConnection::Amqp10(end) => end.reason_if_unanswered(),
+                    _ => None,
                 };
-                self.cx.link.status.lock().blocked_reason = reason;
+                let reason = end.publish_capacity().err().or(unanswered);
+                let has_in_flight = self.window.in_flight() > 0;
+                self.cx.link.set_blocked(reason.filter(|_| has_in_flight));
                 return Ok(self.retry_at);
             }
             _ => return Ok(self.retry_at),
@@ -449,7 +451,9 @@ impl Forwarder {
                 unblocked => capacity = Ok(unblocked?),
             }
         }
-        self.cx.link.status.lock().blocked_reason = capacity.clone().err();
+        self.cx
+            .link
+            .set_blocked(capacity.as_ref().err().map(String::as_str));
         let count = match capacity {
             Ok(0) => return Ok(Some(now + CAPACITY_POLL_INTERVAL)),
             Ok(capacity) => capacity.min(self.throttle.batch_max()),

@@ -280,6 +280,14 @@ impl Link {
         }
     }
 
+    /// Records whether the destination blocks the link. If so, it is connected, and an earlier failure is over.
+    pub(crate) fn set_blocked(&self, reason: Option<&str>) {
+        if reason.is_some() {
+            self.set_state(State::Running);
+        }
+        self.status.lock().blocked_reason = reason.map(str::to_owned);
+    }
+
     /// Records an error after which the link keeps its state.
     pub(crate) fn record_error(&self, reason: &str) {
         self.store_error(&mut self.status.lock(), ErrorCause::Other, reason);

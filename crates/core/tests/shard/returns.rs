@@ -416,7 +416,7 @@ fn most_deliveries_of_a_suspended_consumer_return_without_a_delay() {
         world.open(key(1, 2));
         world.consume(key(1, 2), "work", "holder");
         world.publish_each("work", &vec!["x"; 5000]);
-        let limits = is_suspended.then(|| UnackedUsage::default().into_limits(0));
+        let limits = is_suspended.then(|| UnackedUsage::default().into_limits(0, 0));
         world
             .shard
             .limit_unacked(world.now, limits.as_ref(), &mut world.log, &mut Vec::new());

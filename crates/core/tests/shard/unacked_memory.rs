@@ -11,7 +11,7 @@ use crate::support::{World, key, name};
 fn limit(world: &mut World, spare: Option<u64>) -> Vec<Effect> {
     let mut usage = UnackedUsage::default();
     world.shard.measure_unacked(&mut usage);
-    let limits = spare.map(|spare| usage.into_limits(spare));
+    let limits = spare.map(|spare| usage.into_limits(spare, u64::MAX));
     let mut effects = Vec::new();
     world
         .shard

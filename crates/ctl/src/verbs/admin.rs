@@ -240,9 +240,10 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
         ("destination_type", "queue") => json!("q"),
         ("destination_type", "exchange") => json!("e"),
         ("exchange", "") => json!("amq.default"),
-        ("value", _) if value.starts_with(|first: char| first.is_ascii_digit()) => {
-            parse_json(value)
-                .map_err(|_| "expected a number without a unit, such as 1073741824 for 1 GiB")?
+        ("value", _) if value.starts_with(|first: char| first.is_ascii_alphanumeric()) => {
+            parse_json(value).map_err(
+                |_| "expected JSON, or a number without a unit, such as 1073741824 for 1 GiB",
+            )?
         }
         ("arguments" | "definition" | "properties" | "value" | "priority" | "count", _) => {
             parse_json(value)?

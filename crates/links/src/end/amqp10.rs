@@ -32,6 +32,8 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// AMQP 1.0 has no notice of a block, so a broker that admits no transfer for this long counts as
 /// blocking.
 const BLOCKED_AFTER: Duration = Duration::from_secs(2);
+/// So does one that leaves a transfer without an outcome for this long.
+const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
 /// The bytes reserved in a transfer frame for everything but the message.
 const TRANSFER_OVERHEAD_BYTES: usize = 64;
 /// The bytes reserved in a flow frame for everything but the message identifiers.
@@ -331,6 +333,12 @@ impl Amqp10Connection {
         }
         let ids_max = (self.frame_bytes_max - FLOW_OVERHEAD_BYTES) / size_of::<u64>();
         Ok(ids_max.min(credit))
+    }
+
+    /// Returns why the broker counts as blocking if any transfer still lacks its outcome.
+    pub(crate) fn reason_if_unanswered(&self) -> Option<&'static str> {
+        (self.last_transfer_at.elapsed() >= UNANSWERED_AFTER)
+            .then_some("the destination's broker does not answer the transfers")
     }
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The deliveries that any client may hold.
 pub(super) const ALLOWANCE_MIN: u64 = 100;
+/// The deliveries that the holders above that allowance may share even if no memory is free.
+const SHARED_MIN: u64 = 65_535;
 
 /// The unacknowledged deliveries of the clients that a limit could stop.
 #[derive(Debug, Default)]
@@ -35,14 +37,32 @@ impl UnackedUsage {
         self.by_holder.iter().sum()
     }
 
-    /// Returns the limits for a node that has memory for `spare` further deliveries. They allow only
-    /// a part of those, so that some remain for later clients.
-    pub fn into_limits(mut self, spare: u64) -> UnackedLimits {
+    /// Returns the limits for a node whose reserve has `spare` further deliveries, and whose free memory
+    /// has `room` for them. They allow only a part of the reserve, so that some remains for later clients.
+    pub fn into_limits(mut self, spare: u64, room: u64) -> UnackedLimits {
+        let holder_max = self.weighted_median().min(spare / 4);
         UnackedLimits {
-            holder_max: self.weighted_median().min(spare / 4).max(ALLOWANCE_MIN),
+            holder_max: self.fit_in_room(holder_max, room).max(ALLOWANCE_MIN),
             prefetch_max: spare,
             excessive_prefetches: self.excessive_prefetches(spare / 2),
         }
+    }
+
+    /// Lowers a limit so that the holders that are on their way to it add at most `room` deliveries.
+    /// The holders must be sorted.
+    fn fit_in_room(&self, holder_max: u64, room: u64) -> u64 {
+        let counts = self.by_holder.iter();
+        let growing = counts.filter(|count| (ALLOWANCE_MIN..holder_max).contains(count));
+        let mut level = holder_max;
+        let mut total = room;
+        let mut holder_count = 0;
+        for count in growing {
+            // The room must suffice to raise the smallest holders so far to the same level.
+            holder_count += 1;
+            total = total.saturating_add(*count);
+            level = level.min(total / holder_count);
+        }
+        level.max(SHARED_MIN / holder_count.max(1)).min(holder_max)
     }
 
     /// Returns the size from which holders have half of all deliveries.
@@ -85,5 +105,28 @@ impl UnackedLimits {
 
     fn allows_prefetch(&self, prefetch: u64) -> bool {
         prefetch <= self.prefetch_max && !self.excessive_prefetches.contains(&prefetch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_holders_share_the_free_memory_and_a_few_do_not_depend_on_it() {
+        let holder_max = |small_count, room| {
+            let mut by_holder = vec![120; small_count];
+            by_holder.extend([900; 400]);
+            by_holder.push(800);
+            let usage = UnackedUsage {
+                by_holder,
+                ..UnackedUsage::default()
+            };
+            usage.into_limits(200_000, room).holder_max
+        };
+        assert_eq!(holder_max(2000, u64::MAX), 900);
+        assert_eq!(holder_max(2000, 20_000), 130);
+        assert_eq!(holder_max(2000, 0), 120);
+        assert_eq!(holder_max(10, 0), 900);
     }
 }

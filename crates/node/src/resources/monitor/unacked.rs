@@ -24,6 +24,8 @@ const BUDGET_MIN: u64 = 65_535;
 /// Suspension begins at this share of the watermark, before publishers are throttled.
 const START_PERCENT: u64 = 70;
 const END_PERCENT: u64 = 60;
+/// From this share on, a large number of holders gets no further deliveries.
+const FULL_PERCENT: u64 = 95;
 /// The budget for waiting retries is 0 at this share of the watermark.
 const NO_RETRIES_PERCENT: u64 = 85;
 /// The waiting retries of a node's shards are not limited up to this number.
@@ -173,7 +175,10 @@ fn limit_consumers(node: &Node, usage: &ResourceUsage) {
         (true, true) => previous_max.min(deliveries + budget),
         (true, false) => 0,
     };
-    let limits = is_suspending.then(|| unacked.into_limits(unacked_max.saturating_sub(deliveries)));
+    let spare = unacked_max.saturating_sub(deliveries);
+    let full_bytes = usage.memory_limit / 100 * FULL_PERCENT;
+    let room = full_bytes.saturating_sub(usage.memory_used) / DELIVERY_BYTES;
+    let limits = is_suspending.then(|| unacked.into_limits(spare, room));
     for shard in affected {
         shard.limit_unacked(node, limits.as_ref());
     }
