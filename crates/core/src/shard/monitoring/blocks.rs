@@ -463,29 +463,3 @@ pub(super) fn block_reason(mut text: String) -> BlockReason {
 fn charged_bytes(bytes: u64, excess_bytes: u64) -> u64 {
     bytes << (excess_bytes / BYTES_PER_RATE_HALVING).min(RATE_HALVINGS_MAX)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_collection_is_blamed_for_memory_only_while_its_writer_is_busy() {
-        let weight = |message_bytes, removed_count| {
-            let mut tracked = TrackedBacklog::new(&Measurement::default());
-            let mut share = CollectionShare::new(0);
-            share.received_bytes = 1000;
-            tracked.collection = Some(Box::new(share));
-            let measurement = Measurement {
-                message_bytes,
-                removed_count,
-                ..Measurement::default()
-            };
-            tracked.update(measurement, 0);
-            tracked.update(measurement, 0);
-            tracked.growth.weight(Resource::Memory).bytes
-        };
-        assert_eq!(weight(5000, 1), 2000);
-        assert_eq!(weight(0, 1), 0, "the writer keeps up");
-        assert_eq!(weight(5000, 0), 0, "the database is unavailable");
-    }
-}

@@ -222,3 +222,29 @@ impl TrackedBacklog {
         false
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_collection_is_blamed_for_memory_only_while_its_writer_is_busy() {
+        let weight = |message_bytes, removed_count| {
+            let mut tracked = TrackedBacklog::new(&Measurement::default());
+            let mut share = CollectionShare::new(0);
+            share.received_bytes = 1000;
+            tracked.collection = Some(Box::new(share));
+            let measurement = Measurement {
+                message_bytes,
+                removed_count,
+                ..Measurement::default()
+            };
+            tracked.update(measurement, 0);
+            tracked.update(measurement, 0);
+            tracked.growth.weight(Resource::Memory).bytes
+        };
+        assert_eq!(weight(5000, 1), 2000);
+        assert_eq!(weight(0, 1), 0, "the writer keeps up");
+        assert_eq!(weight(5000, 0), 0, "the database is unavailable");
+    }
+}
