@@ -51,15 +51,16 @@ impl UnackedUsage {
     /// Lowers a limit so that the holders that are on their way to it add at most `room` deliveries.
     /// The holders must be sorted.
     fn fit_in_room(&self, holder_max: u64, room: u64) -> u64 {
-        let counts = self.by_holder.iter();
-        let growing = counts.filter(|count| (ALLOWANCE_MIN..holder_max).contains(count));
         let mut level = holder_max;
         let mut total = room;
         let mut holder_count = 0;
-        for count in growing {
+        for &count in &self.by_holder {
+            if count < ALLOWANCE_MIN || count >= holder_max {
+                continue;
+            }
             // The room must suffice to raise the smallest holders so far to the same level.
             holder_count += 1;
-            total = total.saturating_add(*count);
+            total = total.saturating_add(count);
             level = level.min(total / holder_count);
         }
         level.max(SHARED_MIN / holder_count.max(1)).min(holder_max)

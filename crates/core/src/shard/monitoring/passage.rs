@@ -144,7 +144,8 @@ impl Shard {
             matches!(queue.role, QueueRole::Classic)
                 && !queue.has_dead_letter_exchange()
                 && queue.settings.length_max.is_some_and(|max| count >= max)
-                && (1..average_bytes / DISPLACING_SIZE_DIVISOR).contains(&bytes)
+                && bytes > 0
+                && bytes < average_bytes / DISPLACING_SIZE_DIVISOR
         })
     }
 

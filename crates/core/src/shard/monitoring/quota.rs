@@ -150,7 +150,7 @@ impl Quota {
 
     /// Takes the result of a scan.
     pub(super) fn set_used_bytes(&mut self, used_bytes: u64) {
-        let is_level = (self.used_bytes_min..self.bytes_max).contains(&used_bytes);
+        let is_level = used_bytes >= self.used_bytes_min && used_bytes < self.bytes_max;
         self.level_scans = if is_level { self.level_scans + 1 } else { 0 };
         // The rest may never leave, such as a stream at its own limit.
         let margin = if self.is_reached && self.level_scans < LEVEL_SCANS_MAX {

@@ -149,7 +149,8 @@ fn the_blocks_that_small_messages_keep_count_for_their_queue() {
     let pager = Pager::new(PathBuf::new(), u64::MAX / 2);
     let shard = pager.for_shard().unwrap();
     let store = |queue, bytes| shard.store_for_queue(QueueId(queue), &message(0, bytes));
-    let (mut large, mut small) = (Vec::new(), Vec::new());
+    let mut large = Vec::new();
+    let mut small = Vec::new();
     for _ in 0..1000 {
         large.extend(store(1, 8000));
         small.extend(store(1, 40));
