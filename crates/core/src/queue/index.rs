@@ -92,7 +92,7 @@ pub(crate) struct QueueIndex {
     durable: bool,
     /// Delivered entries stay until they are settled, regardless of expiry and length limits.
     retains_delivered: bool,
-    /// The entries that insertions in the middle have added or decoded since [`Self::pack_decoded_entries`].
+    /// The entries that disk reads and insertions in the middle have added or decoded since [`Self::pack_decoded_entries`].
     unpacked_count: u16,
     /// The newest entries of the queue, compactly encoded. If there are any, `tail` is empty.
     packed_tail: Packing,

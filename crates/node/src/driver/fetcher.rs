@@ -6,8 +6,9 @@
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
 //! is admitted anyway after each [`ADMISSION_TIMEOUT`] in which the budget stayed exhausted.
 
+mod journal;
+mod kept_records;
 mod replicas;
-mod transactions;
 
 pub(crate) use replicas::{read_from_replicas, serve_records};
 
@@ -17,13 +18,13 @@ use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_core::{Command, Effect, FetchRequest};
-use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_short_message};
-use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId};
+use menzil_model::{FactIndex, Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use self::transactions::{Parts, Transactions};
+use self::journal::read_from_journal;
+use self::kept_records::KeptRecords;
 use super::Node;
-use super::chunks::{ChunkKey, SharedChunks, move_out_of_heap};
+use super::chunks::SharedChunks;
 use super::shard_driver::{FlushList, InstanceId, ShardDriver};
 use crate::storage::commit_log::FactReader;
 use crate::storage::pager::{ReadRecord, shared_bytes};
@@ -34,12 +35,14 @@ pub(crate) struct FetchQueue {
     backlog: Mutex<Backlog>,
     arrived: Condvar,
     chunks: SharedChunks,
-    transactions: Transactions,
+    kept_records: KeptRecords,
 }
 
 #[derive(Default)]
 struct Backlog {
-    fetches: VecDeque<Fetch>,
+    /// The waiting reads of each shard. The shards take turns, so that one with thousands of reading
+    /// queues does not delay the others. No list is empty.
+    by_shard: VecDeque<VecDeque<Fetch>>,
     /// Reads of large bodies that wait for room in the budget.
     awaiting_budget: VecDeque<Fetch>,
     /// The time from which [`ADMISSION_TIMEOUT`] is measured for the oldest waiting read.
@@ -49,6 +52,28 @@ struct Backlog {
     /// The queues for which a thread is reading the journal ahead.
     reading_ahead: Vec<(ShardId, QueueId)>,
     is_closed: bool,
+}
+
+impl Backlog {
+    fn push(&mut self, fetch: Fetch) {
+        let is_own = |list: &&mut VecDeque<Fetch>| {
+            list.front()
+                .is_some_and(|other| other.instance == fetch.instance)
+        };
+        match self.by_shard.iter_mut().find(is_own) {
+            Some(list) => list.push_back(fetch),
+            None => self.by_shard.push_back(VecDeque::from([fetch])),
+        }
+    }
+
+    fn pop(&mut self) -> Option<Fetch> {
+        let mut list = self.by_shard.pop_front()?;
+        let fetch = list.pop_front();
+        if !list.is_empty() {
+            self.by_shard.push_back(list);
+        }
+        fetch
+    }
 }
 
 /// One queue's request to read a batch of messages.
@@ -88,7 +113,7 @@ impl FetchQueue {
     }
 
     fn enqueue(&self, fetch: Fetch) {
-        self.backlog.lock().fetches.push_back(fetch);
+        self.backlog.lock().push(fetch);
         self.arrived.notify_one();
     }
 
@@ -108,15 +133,15 @@ impl FetchQueue {
             if let Some(fetch) = self.admit(node, &mut backlog) {
                 return Some(fetch);
             }
-            let keeps_transactions = self.transactions.drop_idle();
-            match backlog.fetches.pop_front() {
+            let keeps_records = self.kept_records.drop_idle();
+            match backlog.pop() {
                 Some(fetch) if self.is_large(node, &fetch) => {
                     backlog.awaiting_budget.push_back(fetch);
                 }
                 Some(fetch) => return Some(fetch),
-                None if backlog.awaiting_budget.is_empty() && keeps_transactions => {
+                None if backlog.awaiting_budget.is_empty() && keeps_records => {
                     self.arrived
-                        .wait_for(&mut backlog, transactions::IDLE_TIME_MAX);
+                        .wait_for(&mut backlog, kept_records::IDLE_TIME_MAX);
                 }
                 None if backlog.awaiting_budget.is_empty() => self.arrived.wait(&mut backlog),
                 None => {
@@ -205,8 +230,6 @@ fn budget_bytes(node: &Node) -> u64 {
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// A read is large, and may have to wait, if it exceeds the budget divided by this.
 const LARGE_READ_DIVISOR: u64 = 16;
-/// The transactions that are being read may take an eighth of the memory watermark, up to this size.
-const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -442,162 +465,4 @@ fn read_with_paged(
         messages,
         unreadable,
     }
-}
-
-/// Reads messages from the journal in one pass, because most of their records are adjacent.
-fn read_from_journal(
-    node: &Node,
-    facts: FactReader<'_>,
-    fetch: &Fetch,
-    spare: Vec<Arc<Message>>,
-) -> ReadResult {
-    let is_ascending = fetch
-        .wanted
-        .is_sorted_by(|request, next| request.origin.index < next.origin.index);
-    let is_simple = |request: &FetchRequest| request.chunks.count == 0 && request.origin.part == 0;
-    if is_ascending && fetch.wanted.iter().all(is_simple) {
-        read_in_order(facts, fetch, spare)
-    } else {
-        read_general(node, facts, fetch)
-    }
-}
-
-/// The fast path: decodes each message directly from the read buffer, with a single copy.
-fn read_in_order(facts: FactReader<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> ReadResult {
-    let wanted = &fetch.wanted;
-    let origins = wanted.iter().map(|request| request.origin.fact());
-    let absent = |request: &FetchRequest| (request.sequence, None);
-    let mut messages: Vec<_> = wanted.iter().map(absent).collect();
-    let mut unreadable = Vec::new();
-    facts.read_each(origins, &mut |position, record| {
-        let (Some(request), Some((_, slot))) = (wanted.get(position), messages.get_mut(position))
-        else {
-            return;
-        };
-        let message = record
-            .map_err(|error| error.to_string())
-            .and_then(|record| {
-                read_short_message(record, request.origin.part, spare.pop())
-                    .map_err(|error| error.to_string())
-            });
-        match message {
-            Ok(message) => *slot = Some(message),
-            Err(error) => unreadable.push((request.origin.index, error)),
-        }
-    });
-    ReadResult {
-        messages,
-        unreadable,
-    }
-}
-
-/// The general path: handles chunked bodies, and records that hold several messages.
-fn read_general(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
-    let transactions = &node.fetch_queue.transactions;
-    let mut kept: Map<u64, Parts> = Map::default();
-    let mut indexes = Vec::new();
-    for request in &fetch.wanted {
-        let index = request.origin.index;
-        if request.chunks.count == 0
-            && let Some(parts) = transactions.get((fetch.instance, index), request.origin.part)
-        {
-            kept.insert(index, parts);
-        } else if request.chunks.count > 0 || !kept.contains_key(&index) {
-            indexes.push(request.origin.fact());
-        }
-    }
-    indexes.sort_unstable();
-    indexes.dedup();
-    let mut records = Map::default();
-    facts.read_each(indexes.iter().copied(), &mut |position, record| {
-        records.insert(position, record.map(<[u8]>::to_vec));
-    });
-    let record = |index: u64| {
-        let position = indexes.binary_search(&FactIndex(index)).ok();
-        match position.and_then(|position| records.get(&position)) {
-            Some(Ok(record)) => Ok(record),
-            Some(Err(error)) => Err(error.to_string()),
-            None => Err("the read returned no result".to_owned()),
-        }
-    };
-
-    let mut messages = Vec::with_capacity(fetch.wanted.len());
-    let mut unreadable = Vec::new();
-    // The record that was decoded last, and its messages.
-    let mut decoded_index = 0;
-    let mut parts = Parts::default();
-    for request in &fetch.wanted {
-        let Origin { index, part } = request.origin;
-        let is_inline = request.chunks.count == 0;
-        if is_inline && index != decoded_index {
-            parts = match (kept.get(&index), record(index)) {
-                (Some(parts), _) => Arc::clone(parts),
-                (None, Ok(record)) => decode_parts(node, (fetch.instance, index), record),
-                (None, Err(_)) => Parts::default(),
-            };
-            decoded_index = index;
-        }
-        let loaded = match parts.get(part as usize) {
-            Some(Some(message)) if is_inline => Ok(Arc::clone(message)),
-            _ => load_message(node, facts, fetch, request, record),
-        };
-        let message = match loaded {
-            Ok(message) => Some(message),
-            Err(error) => {
-                unreadable.push((request.origin.index, error));
-                None
-            }
-        };
-        messages.push((request.sequence, message));
-    }
-    ReadResult {
-        messages,
-        unreadable,
-    }
-}
-
-/// Decodes the messages of a record, and keeps those of a large transaction for the next reads.
-fn decode_parts(node: &Node, key: ChunkKey, record: &[u8]) -> Parts {
-    let parts = Parts::from(read_parts(record).unwrap_or_default());
-    if parts.len() > 1 && record.len() >= transactions::RECORD_BYTES_MIN {
-        let bytes_max = TRANSACTION_BYTES_MAX.min(node.alarms.usage().memory_limit / 8);
-        let transactions = &node.fetch_queue.transactions;
-        transactions.insert(key, Arc::clone(&parts), record.len() as u64, bytes_max);
-    }
-    parts
-}
-
-fn load_chunk(
-    node: &Node,
-    facts: FactReader<'_>,
-    fetch: &Fetch,
-    index: u64,
-) -> Result<bytes::Bytes, String> {
-    let key = (fetch.instance, index);
-    node.fetch_queue.chunks.get_or_read(key, || {
-        let record = facts.read(FactIndex(index));
-        let chunk = read_chunk(&record.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())?;
-        Ok(if fetch.is_for_delivery {
-            chunk
-        } else {
-            move_out_of_heap(chunk)
-        })
-    })
-}
-
-fn load_message<'a>(
-    node: &Node,
-    facts: FactReader<'_>,
-    fetch: &Fetch,
-    request: &FetchRequest,
-    record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
-) -> Result<Arc<Message>, String> {
-    let chunks = request
-        .chunks
-        .indexes()
-        .map(|index| load_chunk(node, facts, fetch, index))
-        .collect::<Result<_, String>>()?;
-    let origin = request.origin;
-    read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())
 }

@@ -169,6 +169,7 @@ impl QueueIndex {
     pub(crate) fn plan_disk_reads(&mut self, limits: DiskReadLimits) -> Vec<FetchRequest> {
         let undelivered = usize::try_from(self.read_ahead.undelivered).unwrap_or(usize::MAX);
         self.decode_upcoming_entries(undelivered.saturating_add(limits.messages));
+        self.count_decoded_head();
         let mut batch = DiskReadBatch::with_limits(limits);
         batch.requests.reserve(self.head.len().min(limits.messages));
         self.fill_read_batch(&mut batch, limits);

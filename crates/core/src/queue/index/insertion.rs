@@ -125,6 +125,14 @@ impl QueueIndex {
             .min(UNPACKED_COUNT_MAX);
     }
 
+    /// Counts a long head as memory that can be freed. Thousands of queues can read a backlog at once.
+    pub(super) fn count_decoded_head(&mut self) {
+        if self.head.len() >= 2 * PACKED_HEAD_ENTRIES {
+            let count = (self.head.capacity() / 2) as u64;
+            self.count_unpacked(count.saturating_sub(self.unpacked_count.into()));
+        }
+    }
+
     /// Estimates the memory that [`Self::pack_decoded_entries`] would free. A list has up to twice the
     /// capacity that it needs.
     #[inline]
@@ -132,7 +140,7 @@ impl QueueIndex {
         u64::from(self.unpacked_count) * 2 * size_of::<LoadedItem>() as u64
     }
 
-    /// Encodes what insertions in the middle have left decoded.
+    /// Encodes what disk reads and insertions in the middle have left decoded.
     pub(crate) fn pack_decoded_entries(&mut self) {
         if std::mem::take(&mut self.unpacked_count) == 0 {
             return;
@@ -143,8 +151,8 @@ impl QueueIndex {
         }
         if self.head.len() >= 2 * PACKED_HEAD_ENTRIES {
             self.encode_head_after(PACKED_HEAD_ENTRIES);
-            self.head.shrink_to_fit();
         }
+        self.head.shrink_to_fit();
         if self.tail.len() >= PACKED_HEAD_ENTRIES {
             self.move_tail_to_index_pages();
         }
