@@ -88,6 +88,8 @@ pub(crate) struct MessageMemory {
     /// `retry_at`.
     queues_to_retry: BTreeSet<QueueId>,
     retry_at: Option<u64>,
+    /// The memory that evictions have freed in the current batch of commands.
+    freed_bytes: u64,
 }
 
 impl MessageMemory {
@@ -245,7 +247,19 @@ impl MessageMemory {
         // `next_queue_to_evict` took the queue off the list. `record_usage` adds it again if it
         // still uses memory.
         usage.is_in_eviction_list = false;
+        self.freed_bytes += usage.bytes.saturating_sub(bytes);
         self.record_usage(queue, usage, bytes);
+    }
+
+    /// Whether evictions have taken some milliseconds since [`Self::finish_batch`]. One message to
+    /// hundreds of priority queues can decode a page of each, and make each encode another.
+    #[inline]
+    pub(crate) fn should_end_command_batch(&self) -> bool {
+        self.freed_bytes >= BATCH_FREED_BYTES_MAX
+    }
+
+    pub(crate) fn finish_batch(&mut self) {
+        self.freed_bytes = 0;
     }
 
     /// Moves a queue to the end of the eviction list without evicting from it.
@@ -272,6 +286,9 @@ impl MessageMemory {
 /// measured again.
 const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 
+/// A batch of commands ends once its evictions have freed this much.
+const BATCH_FREED_BYTES_MAX: u64 = 4 << 20;
+
 /// The time between attempts to page messages out while temporary disk space is full.
 const PAGE_OUT_RETRY_MS: u64 = 1000;
 
@@ -284,6 +301,20 @@ const DELETED_QUEUES_MAX: usize = 64;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_evictions_end_the_batch() {
+        let mut memory = MessageMemory::new(0);
+        for id in 0..128 {
+            assert!(!memory.should_end_command_batch());
+            let mut usage = QueueMemory::default();
+            memory.record_usage(QueueId(id), &mut usage, 32 << 10);
+            memory.record_eviction(QueueId(id), &mut usage, 0);
+        }
+        assert!(memory.should_end_command_batch());
+        memory.finish_batch();
+        assert!(!memory.should_end_command_batch());
+    }
 
     #[test]
     fn deleted_queues_do_not_fill_the_eviction_list() {

@@ -393,6 +393,7 @@ impl Shard {
         self.streams.decompression_cache.evict_unused_batches();
         self.update_object_counts();
         self.budget = CpuBudget::default();
+        self.queues.content_memory.finish_batch();
     }
 
     /// Whether the current batch of commands has used so much CPU time that it should end now.
@@ -400,6 +401,7 @@ impl Shard {
     #[inline]
     pub fn is_over_budget(&self) -> bool {
         self.budget.should_end_command_batch()
+            || self.queues.content_memory.should_end_command_batch()
     }
 
     /// Executes a request, or queues it if its channel is blocked.

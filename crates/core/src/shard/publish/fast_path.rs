@@ -125,6 +125,7 @@ impl Shard {
             );
         if is_published {
             self.queues.counters.published += 1;
+            self.budget.spend_on_recipients(route.targets.len());
         }
         if let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
