@@ -76,6 +76,7 @@ pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
     findings.extend(nodes().filter_map(check_needs_space));
     findings.extend(check_quorum_critical(status));
     findings.extend(check_under_replicated(status));
+    findings.extend(nodes().filter_map(check_waiting_removal));
     findings.extend(nodes().filter_map(|node| check_lagging(status, node)));
     findings.extend(nodes().filter_map(|node| check_clock_skew(status, node)));
     findings.extend(check_few_voters(status));
@@ -197,6 +198,22 @@ fn check_under_replicated(status: &ClusterStatus) -> Option<Finding> {
     Some(cluster_finding(Kind::UnderReplicated, "cluster", text, fix))
 }
 
+fn check_waiting_removal(node: &NodeStatus) -> Option<Finding> {
+    if node.state != "leaving" || !node.running || node.leaders == 0 {
+        return None;
+    }
+    let name = &node.name;
+    let text = format!(
+        "Node {name} is being removed, but still leads {}.",
+        format_count(node.leaders as u64, "virtual host")
+    );
+    let fix = format!(
+        "Run `menzil ctl forget_cluster_node {}` again, which says what the removal waits for.",
+        shell_quote(name)
+    );
+    Some(cluster_finding(Kind::UnderReplicated, name, text, &fix))
+}
+
 fn check_lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let behind: Vec<_> = status
         .groups()
@@ -231,7 +248,9 @@ fn check_clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding
 }
 
 fn check_few_voters(status: &ClusterStatus) -> Option<Finding> {
-    let (kind, text, nodes) = match status.nodes.len() {
+    // A node that is being removed gives up its votes first.
+    let members = status.nodes.iter().filter(|node| node.state != "leaving");
+    let (kind, text, nodes) = match members.count() {
         1 => (
             Kind::OneVoter,
             "one node, so a confirm means one copy",

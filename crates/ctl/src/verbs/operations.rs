@@ -187,7 +187,7 @@ fn check_leaders_move(progress: &Value) -> Result<(), Error> {
     };
     Err(Exit::Unavailable.with_message(format!(
         "vhost '{vhost}' cannot move: {}. The removal continues once it can; use --force to accept \
-         the loss",
+         that outcome",
         value_text(reason)
     )))
 }

@@ -52,6 +52,7 @@ mod progress;
 mod promotion;
 mod remaining_voters;
 mod retrieval;
+mod room;
 pub mod status;
 mod succession;
 mod transport;
@@ -68,11 +69,12 @@ pub use hand_over::{
 };
 pub use idle::delay_for_test;
 pub(crate) use losses::{Force, force};
-pub(crate) use obstacles::query_obstacles;
+pub(crate) use obstacles::{announce_target, query_obstacles};
 pub(crate) use outgoing::{Plan, begin};
 pub use promotion::set_promotion_hook;
 pub(crate) use promotion::{report_transient_loss, run_promotion_hook, start_shard};
 pub(crate) use retrieval::retrieve_handoff;
+pub(crate) use room::find_shortage_without;
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
@@ -85,6 +87,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     transport::serve(node, cluster);
     entry_nodes::serve(node, cluster);
     obstacles::serve(node, cluster);
+    room::serve(node, cluster);
     losses::serve(node, cluster);
     retrieval::serve(node, cluster);
     status::serve(node, cluster);

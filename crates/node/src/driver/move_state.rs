@@ -42,6 +42,8 @@ pub struct MoveState {
     pub(crate) permits: Semaphore,
     pub(crate) send_budget: HandoffBudget,
     pub(crate) receive_budget: HandoffBudget,
+    /// The size of the small handoffs that this node has accepted since it last had room for one.
+    pub(crate) bytes_without_room: AtomicU64,
     /// The handoffs that wait for this node's promotion.
     pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
     /// The handoffs that this node is making, by group and Raft term.
@@ -83,6 +85,8 @@ pub struct CountedLoss {
 #[derive(Clone)]
 pub(crate) struct MoveFailure {
     pub(crate) failed_at: Instant,
+    /// The node that was to take over.
+    pub(crate) to: NodeId,
     pub(crate) reason: String,
 }
 
@@ -198,6 +202,7 @@ impl MoveState {
             permits: Semaphore::new(MOVES_MAX),
             send_budget: HandoffBudget::new(bytes_max),
             receive_budget: HandoffBudget::new(bytes_max),
+            bytes_without_room: AtomicU64::new(0),
             handoffs: Mutex::default(),
             pending_exports: Mutex::default(),
             failures: Mutex::default(),

@@ -74,6 +74,18 @@ fn a_follower_that_is_behind_in_many_groups_is_one_finding() {
 }
 
 #[test]
+fn a_removal_that_waits_is_reported_with_the_votes_that_remain() {
+    let mut status = healthy(1);
+    status.nodes[0].state = "leaving";
+    status.nodes[0].leaders = 1;
+    let expected = [
+        "Node a is being removed, but still leads 1 virtual host.",
+        "The cluster has two nodes, and stops if either of them fails.",
+    ];
+    assert_eq!(texts(&status), expected);
+}
+
+#[test]
 fn fewer_than_three_nodes_are_reported() {
     for (nodes, kind) in [(1, Kind::OneVoter), (2, Kind::TwoVoters)] {
         let mut status = healthy(0);

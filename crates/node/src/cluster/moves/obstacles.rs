@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use menzil_cluster::GroupId;
+use menzil_cluster::{GroupId, NodeId};
 use menzil_core::Shard;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::losses::{self, TransientMessages};
 use crate::cluster::state::Cluster;
@@ -16,20 +18,27 @@ use crate::driver::Node;
 use crate::driver::move_state::MoveFailure;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
-use crate::resources::monitor::watermarks;
 
 const SERVICE: &str = "move-obstacles";
+const TARGET_SERVICE: &str = "move-target";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a move that has failed is not tried again, unless it is forced.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// A smaller handoff is never refused for a lack of memory or disk space.
+/// The copy of a smaller handoff is assumed to fit in memory.
 const IGNORED_BYTES: u64 = 8 << 20;
 
 /// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
 
-/// Registers the service that answers [`query_obstacles`] from other nodes.
+/// Registers the service that answers [`query_obstacles`] from other nodes, and that of [`announce_target`].
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let leader = Arc::clone(node);
+    cluster
+        .peers
+        .answer(TARGET_SERVICE, move |_, (group, to): (u64, NodeId)| {
+            forget_failure_with_other_target(&leader, GroupId(group), to);
+            std::future::ready(())
+        });
     let node = Arc::clone(node);
     cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
         let node = Arc::clone(&node);
@@ -47,9 +56,6 @@ pub(crate) fn query_obstacles(
     if !node.has_feature_level(feature_level::RELEASE_0_3) {
         return BTreeMap::new();
     }
-    let Some(shared_node) = node.weak_self.upgrade() else {
-        return BTreeMap::new();
-    };
 
     let view = cluster.view();
     let groups: Vec<GroupId> = groups.into_iter().collect();
@@ -63,18 +69,55 @@ pub(crate) fn query_obstacles(
 
     let groups: Vec<u64> = groups.iter().map(|group| group.0).collect();
     let local_obstacles = find_local_obstacles(node, &groups);
-    let query = async move {
-        let cluster = shared_node.cluster.as_ref()?;
-        let answers = cluster.query_nodes::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
-        Some(answers.await)
-    };
-    let answers = cluster.block_on(query).flatten().unwrap_or_default();
-    answers
-        .into_values()
+    ask::<Obstacles>(node, cluster, leaders, SERVICE, groups)
+        .into_iter()
         .flatten()
         .chain(local_obstacles)
         .map(|(group, reason)| (GroupId(group), reason))
         .collect()
+}
+
+/// Returns the answers that other nodes give in time. Blocks the thread.
+pub(super) fn ask<A: DeserializeOwned + Send + 'static>(
+    node: &Node,
+    cluster: &Cluster,
+    nodes: Vec<NodeId>,
+    service: &'static str,
+    request: impl Serialize + Send + Sync + 'static,
+) -> Vec<A> {
+    let shared_node = node.weak_self.upgrade();
+    let query = async move {
+        let node = shared_node?;
+        let cluster = node.cluster.as_ref()?;
+        let answers = cluster.query_nodes::<A>(&nodes, service, &request, ANSWER_TIMEOUT);
+        Some(answers.await)
+    };
+    let answers = cluster.block_on(query).flatten().unwrap_or_default();
+    answers.into_values().collect()
+}
+
+/// Tells a group's leader which node an operator has chosen. Another node's refusal is no obstacle to that move.
+/// Blocks the thread.
+pub(crate) fn announce_target(node: &Node, cluster: &Cluster, group: GroupId, to: NodeId) {
+    forget_failure_with_other_target(node, group, to);
+    if node.has_feature_level(feature_level::RELEASE_0_4)
+        && let Some(claim) = cluster.view().claims.get(&group)
+    {
+        ask::<()>(
+            node,
+            cluster,
+            vec![claim.leader],
+            TARGET_SERVICE,
+            (group.0, to),
+        );
+    }
+}
+
+fn forget_failure_with_other_target(node: &Node, group: GroupId, to: NodeId) {
+    let mut failures = node.moves.failures.lock();
+    if failures.get(&group).is_some_and(|failure| failure.to != to) {
+        failures.remove(&group);
+    }
 }
 
 /// Returns the obstacles of those groups that this node leads.
@@ -96,9 +139,7 @@ fn find_obstacle(node: &Node, group: GroupId) -> Option<String> {
     }
     let Err(reason) = estimate_handoff_bytes(node, &shard, 0) else {
         let reason = final_failure(node, group)?;
-        return Some(format!(
-            "the last attempt failed ({reason}); try again in 10 seconds"
-        ));
+        return Some(format!("{reason} (checked again after 10 seconds)"));
     };
     let messages = TransientMessages::count(&shard);
     (messages.is_some() || node.keeps_connections()).then(|| losses::explain(messages, &reason))
@@ -160,36 +201,10 @@ pub(super) fn low_memory_reason(bytes: u64) -> String {
     )
 }
 
-/// Returns why this node has no room to keep a handoff of about `bytes`, whose unfinished deliveries take
-/// `delivery_bytes` of memory. The caller has reserved the larger of the two.
-pub(super) fn find_shortage(node: &Node, bytes: u64, delivery_bytes: u64) -> Option<String> {
-    let reserved_bytes = node.moves.receive_budget.reserved_bytes();
-    let other_bytes = reserved_bytes.saturating_sub(bytes.max(delivery_bytes));
-    let is_paged = node.pager.has_room_for(bytes + other_bytes);
-    let memory_bytes = delivery_bytes + if is_paged { 0 } else { bytes };
-
-    let usage = node.alarms.usage();
-    let needed_bytes = usage.memory_used + other_bytes + memory_bytes + memory_bytes / 4;
-    let name = menzil_base::host::node_name();
-    if memory_bytes >= IGNORED_BYTES && needed_bytes > usage.memory_limit {
-        return Some(format!(
-            "{} MiB of transient messages or unacknowledged deliveries would leave {name} too \
-             little memory before its alarm",
-            memory_bytes >> 20
-        ));
-    }
-    let disk_bytes = bytes + other_bytes + node.pager.unwritten_bytes();
-    (is_paged && bytes >= IGNORED_BYTES && !watermarks::has_disk_room(node, disk_bytes)).then(|| {
-        format!(
-            "{} MiB of transient messages would leave {name} too little disk space before its alarm",
-            bytes >> 20
-        )
-    })
-}
-
-pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {
+pub(super) fn record_failure(node: &Node, group: GroupId, to: NodeId, reason: &str) {
     let failure = MoveFailure {
         failed_at: Instant::now(),
+        to,
         reason: reason.to_owned(),
     };
     let mut failures = node.moves.failures.lock();

@@ -316,9 +316,12 @@ impl Move {
         if self.is_forced() || (messages.is_none() && !protects_connections) {
             self.transfer_without_handoff(cluster, &reason).await;
         } else {
-            // A forced move would keep the messages for which there is no room.
-            let at_risk = messages.filter(|_| !matches!(refusal, Refusal::NoRoom(_)));
-            self.give_up(cluster, &losses::explain(at_risk, &reason));
+            let explanation = if matches!(refusal, Refusal::NoRoom(_)) {
+                format!("{reason}; a forced move would keep them")
+            } else {
+                losses::explain(messages, &reason)
+            };
+            self.give_up(cluster, &explanation);
             self.apply_decision(cluster, Decision::Stay);
         }
     }
@@ -649,7 +652,7 @@ impl Move {
 
     /// Reports that the leader stays, and cancels the drain or stop that needs this move.
     fn give_up(&self, cluster: &Cluster, reason: &str) {
-        obstacles::record_failure(&self.node, self.plan.leadership.group, reason);
+        obstacles::record_failure(&self.node, self.plan.leadership.group, self.plan.to, reason);
         succession::forget_attempts(&self.node, self.plan.leadership.group);
         self.report_failure(cluster, LEADER_STAYS, reason);
         let reason = format!("vhost '{}' cannot move: {reason}", self.shard.name);

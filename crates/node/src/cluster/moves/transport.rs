@@ -309,7 +309,7 @@ async fn receive(
         .work(node.moves.receive_budget.reserve(reserved_bytes))
         .await?;
     if let Some(delivery_bytes) = delivery_bytes
-        && let Some(reason) = obstacles::find_shortage(node, bytes, delivery_bytes)
+        && let Some(reason) = super::room::admit(node, bytes, delivery_bytes)
     {
         return Err(Refusal::NoRoom(reason));
     }

@@ -16,7 +16,7 @@ use menzil_cluster::{Claim, GroupId, NodeId};
 use menzil_model::Name;
 
 use super::{FORCE_ADVICE, describe_groups};
-use crate::cluster::moves::{Force, force, query_obstacles};
+use crate::cluster::moves::{Force, announce_target, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
@@ -202,6 +202,7 @@ pub fn move_leader(
     if !nodes_in_service(&node.catalog.read(), cluster).contains(&to) {
         return Ok(false);
     }
+    announce_target(node, cluster, group, to);
     let view = cluster.view();
     let is_force_accepted = is_forced
         && view.claims.get(&group).is_some_and(|claim| {

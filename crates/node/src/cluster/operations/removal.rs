@@ -14,7 +14,7 @@ use menzil_model::Name;
 
 use super::reachability::Reachability;
 use super::{FORCE_ADVICE, describe_groups};
-use crate::cluster::moves::{Force, force, query_obstacles};
+use crate::cluster::moves::{Force, find_shortage_without, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
@@ -115,9 +115,15 @@ fn check_leaders_can_move(node: &Node, cluster: &Cluster, name: &str) -> Result<
         .groups
         .iter()
         .find_map(|(_, group)| obstacles.get(&GroupId(group.id)));
-    match groups.zip(first_reason) {
-        Some((groups, reason)) => Err(format!(
+    if let Some((groups, reason)) = groups.zip(first_reason) {
+        return Err(format!(
             "{name} cannot hand over {groups}: {reason}. {FORCE_ADVICE}"
+        ));
+    }
+    match find_shortage_without(node, cluster, member.peer.id) {
+        Some(reason) => Err(format!(
+            "{name} cannot hand over its virtual hosts: {reason}. Consume those messages, or add \
+             space. With --force, they move although the other nodes may then block publishers"
         )),
         None => Ok(()),
     }
