@@ -329,7 +329,7 @@ impl Amqp10Connection {
             return Err("the destination's broker grants no credit");
         }
         if is_withheld || self.transport.is_full() {
-            return Ok(0);
+            return self.reason_if_unanswered().map_or(Ok(0), Err);
         }
         let ids_max = (self.frame_bytes_max - FLOW_OVERHEAD_BYTES) / size_of::<u64>();
         Ok(ids_max.min(credit))
