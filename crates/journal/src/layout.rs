@@ -43,6 +43,22 @@ pub(crate) fn byte_range(bytes: &[u8], start: u64, end: u64) -> Option<&[u8]> {
 
 /// Computes the CRC-32C of the bytes.
 pub(crate) fn checksum(bytes: &[u8]) -> u32 {
+    /// The library uses the processor's CRC instruction up to this length. Its method for longer
+    /// input has a fixed cost that exceeds that of a second such part.
+    const SHORT_BYTES_MAX: usize = 256;
+
+    if cfg!(target_arch = "x86_64")
+        && bytes.len() > SHORT_BYTES_MAX
+        && bytes.len() <= 2 * SHORT_BYTES_MAX
+    {
+        let (first, second) = bytes.split_at(SHORT_BYTES_MAX);
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        digest.update(first);
+        digest.update(second);
+        if let Ok(checksum) = u32::try_from(digest.finalize()) {
+            return checksum;
+        }
+    }
     crc_fast::crc32_iscsi(bytes)
 }
 
@@ -66,4 +82,19 @@ pub(crate) fn to_u32(length: usize) -> u32 {
 
 fn read_field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..offset.checked_add(N)?)?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::checksum;
+
+    #[test]
+    fn the_checksum_is_crc_32c_at_every_length() {
+        assert_eq!(checksum(b"123456789"), 0xE306_9283);
+        let bytes: Vec<u8> = (0..=u8::MAX).cycle().step_by(7).take(600).collect();
+        for length in 0..=bytes.len() {
+            let part = &bytes[..length];
+            assert_eq!(checksum(part), crc_fast::crc32_iscsi(part), "{length}");
+        }
+    }
 }

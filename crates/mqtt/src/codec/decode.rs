@@ -74,6 +74,10 @@ pub enum Decoded<T> {
     Incomplete(usize),
 }
 
+/// The first byte of PUBACK.
+const PUBACK: u8 = (PacketType::PubAck as u8) << TYPE_SHIFT;
+/// The size of an acknowledgement without a reason code.
+const SHORT_ACK_BYTES: usize = 4;
 /// The only flag that CONNACK defines.
 const SESSION_PRESENT: u8 = 1;
 /// The highest return code of CONNACK before 5.0 (MQTT 3.1.1 §3.2.2.3).
@@ -94,6 +98,14 @@ pub fn decode<'a>(
     let to_violation = |rule| violation(rule, input.first().copied(), Some(version));
     let first_byte = input.first().copied().unwrap_or(0);
     if first_byte >> TYPE_SHIFT != PacketType::Publish as u8 {
+        // Each QoS 1 delivery is answered with this packet, which is the same in all versions.
+        if let [PUBACK, 2, high, low, ..] = *input
+            && let Some(packet_id) = PacketId::new(u16::from_be_bytes([high, low]))
+            && rules.packet_bytes_max as usize >= SHORT_ACK_BYTES
+        {
+            let packet = Packet::PubAck(Ack::success(packet_id));
+            return Ok(Decoded::Packet(packet, SHORT_ACK_BYTES));
+        }
         return decode_non_publish(input, version, rules).map_err(to_violation);
     }
 
