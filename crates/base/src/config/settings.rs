@@ -233,6 +233,9 @@ declare_settings! {
 
     /// Virtual host of MQTT clients. If empty, the first of `virtual_hosts` is used.
     mqtt_virtual_host: String = String::new(), Rule::Text;
+    /// Whether the user name `VHOST:USER` selects a virtual host even if `mqtt_virtual_host` is
+    /// set, as in RabbitMQ.
+    mqtt_user_selects_virtual_host: bool = false, Rule::Boolean;
     /// Topic exchange that connects MQTT and AMQP.
     mqtt_exchange: String = "amq.topic".to_owned(), Rule::Text;
     /// Mapping between topics and routing keys: `reversible`, with escapes, or `plain`, which swaps
@@ -276,10 +279,16 @@ declare_settings! {
     /// Maximum size of an MQTT packet. The range ends at 256 MiB because the Remaining Length has
     /// 28 bits.
     mqtt_packet_bytes_max: Size = Size::mib(16), Rule::Bytes(256, 256 * MIB), Reloadable;
+    /// A publish with a larger payload is treated as denied, as with mosquitto's
+    /// `message_size_limit`; 0 is unlimited.
+    mqtt_payload_bytes_max: Size = Size(0), Rule::Bytes(0, 256 * MIB), Reloadable;
     /// Maximum QoS 1 and 2 messages in flight from a client.
     mqtt_receive_max: u16 = 1000, Rule::Number(1, 65_535);
     /// Maximum QoS 1 and 2 messages in flight to a client, unless it sets fewer.
     mqtt_in_flight_max: u16 = 1000, Rule::Number(1, 65_535), Reloadable;
+    /// A client gets no further QoS 1 or 2 message while this much is in flight to it; 0 is
+    /// unlimited.
+    mqtt_in_flight_bytes_max: Size = Size(0), Rule::Bytes(0, GIB), Reloadable;
     /// Maximum logins per second on an MQTT listener; 0 is unlimited.
     mqtt_connects_per_second: u32 = 0, Rule::Number(0, 1_000_000);
     /// Maximum messages read per second from an MQTT connection; 0 is unlimited.
@@ -350,6 +359,9 @@ declare_settings! {
         Rule::OneOf(&["drop-oldest", "drop-newest", "disconnect"]);
     /// Whether QoS 0 messages are queued in memory for offline clients.
     mqtt_queue_qos0: bool = false, Rule::Boolean, Reloadable;
+    /// Whether subscribers get an MQTT client's message with the QoS of their subscription, even
+    /// if it was published with a lower one.
+    mqtt_upgrade_qos: bool = false, Rule::Boolean, Reloadable;
     /// Whether a new subscription gets a retained message only if the topic rules still let its
     /// publisher publish it.
     mqtt_check_retain_source: bool = false, Rule::Boolean;

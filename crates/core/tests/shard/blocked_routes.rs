@@ -404,6 +404,8 @@ fn new_limits_do_not_end_a_grace_period() {
         bytes_max: 1 << 30,
         queue_qos0: false,
         expiry_max: u32::MAX,
+        upgrades_qos: false,
+        in_flight_bytes_max: None,
     });
     clients.world.publish("amq.topic", "down", "x");
     assert_eq!(counts(&clients.world), (160, 0));

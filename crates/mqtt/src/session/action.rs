@@ -55,6 +55,10 @@ pub trait Sink {
         }
     }
 
+    /// Called before an [`Action::Denied`] whose cause is the size of the payload.
+    #[doc(hidden)]
+    fn report_oversized(&mut self) {}
+
     /// Whether the client may publish to the topic. Called once for each incoming message, and for
     /// the will when the connection is accepted.
     fn may_publish(&mut self, _topic: &[u8]) -> bool {

@@ -91,6 +91,10 @@ pub struct MqttConfig {
     /// `denied_before_5` is.
     #[doc(hidden)]
     pub acknowledges_denied: bool,
+    /// A publish with a larger payload is answered like an unauthorized one. Unlike
+    /// `message_bytes_max`, this limit need not close the connection.
+    #[doc(hidden)]
+    pub payload_bytes_max: u64,
     /// A prefix for all topics of the clients, which they do not see. It has no wildcard and no
     /// leading `$`.
     #[doc(hidden)]
@@ -136,6 +140,7 @@ impl Default for MqttConfig {
             checks_payload_format: false,
             lets_subscription_ids_pass: false,
             acknowledges_denied: false,
+            payload_bytes_max: u64::MAX,
             mount_point: Bytes::new(),
         }
     }

@@ -1,6 +1,7 @@
 //! Requests to reload the settings, which the server's main task answers, and the reloaded settings of
 //! virtual hosts.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use menzil_base::config::Settings;
@@ -65,6 +66,8 @@ impl VhostSettings {
                 bytes_max: settings.mqtt_session_bytes_max.0,
                 queue_qos0: settings.mqtt_queue_qos0,
                 expiry_max: settings.mqtt_session_expiry_max,
+                upgrades_qos: settings.mqtt_upgrade_qos,
+                in_flight_bytes_max: NonZeroU32::new(settings.mqtt_in_flight_bytes_max.as_u32()),
             },
             sys_interval: Duration::from_secs(settings.mqtt_sys_interval_seconds),
         }

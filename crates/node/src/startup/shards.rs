@@ -4,6 +4,7 @@
 //! queue entry that needs the record's message. The references are registered again at each start,
 //! so that the journal knows which records to keep.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use menzil_base::clock::Clock;
@@ -263,6 +264,8 @@ pub(super) fn shard_settings(
             publish_interceptors: publish_interceptors(&settings.message_stamps),
             reports_presence: settings.mqtt_presence,
             sessions_count_payloads: settings.mqtt_session_counts_payloads,
+            upgrades_qos: settings.mqtt_upgrade_qos,
+            in_flight_bytes_max: NonZeroU32::new(settings.mqtt_in_flight_bytes_max.as_u32()),
             retained_source_check: settings.mqtt_check_retain_source.then_some(source_rules),
             adds_sent_time: settings
                 .message_stamps

@@ -538,7 +538,11 @@ impl Connection {
             self.log_denied_subscription(filter);
         }
         if outcome.denied_publishes > 0 {
-            self.log_denied_publish(outcome.denied_publishes, &outcome.denied_topic);
+            self.log_denied_publish(
+                outcome.denied_publishes,
+                &outcome.denied_topic,
+                outcome.was_oversized,
+            );
         }
     }
 }

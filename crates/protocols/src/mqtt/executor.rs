@@ -31,6 +31,8 @@ pub(super) struct Executor<'a> {
     /// Whether further publishes need no extra steps, because the alarms were checked and the
     /// client is not resumable.
     uses_fast_path: bool,
+    /// Whether the next denied publish is denied for its size.
+    is_oversized: bool,
     /// The limits of an accepted client, until its session is opened.
     limits: Option<ReceiveLimits>,
     outcome: Outcome,
@@ -45,6 +47,8 @@ pub(super) struct Outcome {
     pub(super) denied_publishes: u64,
     /// The topic of the last publish that was denied.
     pub(super) denied_topic: bytes::Bytes,
+    /// Whether that publish was denied for the size of its payload.
+    pub(super) was_oversized: bool,
     /// The topic filter of the first subscription that was denied.
     pub(super) denied_filter: Option<Vec<u8>>,
 }
@@ -56,6 +60,7 @@ impl<'a> Executor<'a> {
             access,
             has_checked_alarms: false,
             uses_fast_path: false,
+            is_oversized: false,
             limits: None,
             outcome: Outcome::default(),
         }
@@ -149,6 +154,7 @@ impl Sink for Executor<'_> {
             Action::Denied { topic, .. } => {
                 self.outcome.denied_publishes += 1;
                 self.outcome.denied_topic = topic;
+                self.outcome.was_oversized = std::mem::take(&mut self.is_oversized);
             }
             Action::Close { reason } => {
                 self.explain_departure(&reason);
@@ -253,6 +259,10 @@ impl Sink for Executor<'_> {
                     .map(|mqtt| mqtt.send_after(commit_index, answer))
             });
         }
+    }
+
+    fn report_oversized(&mut self) {
+        self.is_oversized = true;
     }
 
     fn may_publish(&mut self, topic: &[u8]) -> bool {

@@ -36,7 +36,7 @@ pub(crate) struct Service {
     pub(super) websocket: Option<Arc<websocket::Options>>,
     /// The listener's virtual host.
     pub(crate) vhost: Name,
-    /// Whether `mqtt_virtual_host` is set, so that clients cannot choose another virtual host.
+    /// Whether clients cannot choose another virtual host with their user name.
     pub(crate) is_vhost_fixed: bool,
     /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
@@ -113,6 +113,7 @@ impl service::Service for Service {
         let config = MqttConfig {
             packet_bytes_max: reloaded.packet_bytes_max,
             connect_bytes_max: self.config.connect_bytes_max.min(reloaded.packet_bytes_max),
+            payload_bytes_max: reloaded.payload_bytes_max,
             in_flight_max: reloaded.in_flight_max,
             keep_alive_max_s: reloaded.keep_alive_max_s,
             session_expiry_max_s: reloaded.session_expiry_max_s,
@@ -136,8 +137,9 @@ impl Service {
         rules: Option<Arc<TopicRules>>,
     ) -> Option<Self> {
         let settings = &listener.settings;
-        let is_vhost_fixed = !settings.mqtt_virtual_host.is_empty();
-        let virtual_host = if is_vhost_fixed {
+        let has_own_vhost = !settings.mqtt_virtual_host.is_empty();
+        let is_vhost_fixed = has_own_vhost && !settings.mqtt_user_selects_virtual_host;
+        let virtual_host = if has_own_vhost {
             &settings.mqtt_virtual_host
         } else {
             settings.virtual_hosts.first()?
@@ -395,6 +397,10 @@ fn session_config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
         lets_subscription_ids_pass: settings.mqtt_ignores_published_ids,
         acknowledges_denied: settings.mqtt_acknowledges_denied
             && settings.mqtt_denied_before_5 == Unanswered::Silent,
+        payload_bytes_max: match settings.mqtt_payload_bytes_max.0 {
+            0 => u64::MAX,
+            bytes => bytes,
+        },
         mount_point: listener.mount_point.clone().into(),
     }
 }

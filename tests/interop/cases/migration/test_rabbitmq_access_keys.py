@@ -12,6 +12,7 @@ from cluster import Cluster
 from command_line import menzil
 from support.config_files import PORTS, Directory, logs_in, printed, started
 from support.polling import until
+from support.real_mosquitto import connect, is_admitted
 from tls_fixtures import Pki, openssl, rest
 from web_service import web_service
 
@@ -293,3 +294,17 @@ def test_print_config_checks_regular_expressions(here):
     here.write("rabbitmq.conf", "default_users.a.vhost_pattern = *")
     done = here.run("--config", "rabbitmq.conf", "--print-config")
     assert done.returncode and 'default_users.a: "*" is not a valid regular expression' in done.stderr
+
+
+def test_the_user_name_selects_another_virtual_host_than_mqtt_vhost(tmp_path):
+    with started(Directory(tmp_path), "mqtt.vhost = iot\nmqtt.listeners.tcp.1 = 127.0.0.1:0\n") as server:
+        server.api.put("vhosts/closed", {})
+        server.api.put("users/ada", {"password": "pw", "tags": ""})
+        for vhost in "iot", "%2F":
+            server.api.put(f"permissions/{vhost}/ada", {"configure": ".*", "write": ".*", "read": ".*"})
+        port = server.ports["mqtt"]
+        clients = [connect(port, user=user) for user in ("ada", "/:ada")]
+        until(lambda: sorted(one["vhost"] for one in server.api.get("connections")) == ["/", "iot"])
+        assert not is_admitted(port, "closed:ada")
+        for client in clients:
+            client.disconnect()

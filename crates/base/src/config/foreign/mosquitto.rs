@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::Translation;
 use super::entry::{Entries, Entry};
-use crate::config::ConfigError;
+use crate::config::{ConfigError, Settings};
 use crate::text_file::Text;
 
 pub(super) use keys::is_known_key;
@@ -24,8 +24,7 @@ const LIMITS: [(&str, &str); 5] = [
     ("global_max_clients", "mqtt_sessions_max"),
 ];
 
-/// The allowance for a packet's topic and properties. It is added to `message_size_limit`, which
-/// limits only the payload.
+/// The room for a packet's topic and properties beside the payload of `message_size_limit`.
 const HEADER_BYTES: u64 = 1024;
 
 pub(in crate::config) fn translate(
@@ -85,15 +84,9 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         }
     }
 
-    let mut packet_bytes = u64::MAX;
-    for (key, header_bytes) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
-        if let Some(entry) = entries.take(key) {
-            packet_bytes = packet_bytes.min(entry.parse_limit()?.saturating_add(header_bytes));
-            out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
-        }
-    }
-
+    translate_size_limits(entries, out)?;
     for (key, setting) in [
+        ("max_inflight_bytes", "mqtt_in_flight_bytes_max"),
         ("max_keepalive", "mqtt_keep_alive_max"),
         ("sys_interval", "mqtt_sys_interval_seconds"),
     ] {
@@ -109,6 +102,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         ("check_retain_source", "mqtt_check_retain_source"),
         ("queue_qos0_messages", "mqtt_queue_qos0"),
         ("retain_available", "mqtt_retain"),
+        ("upgrade_outgoing_qos", "mqtt_upgrade_qos"),
     ] {
         if let Some(entry) = entries.take(key) {
             out.set(setting, entry.parse_boolean()?, &entry)?;
@@ -116,6 +110,22 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
     if let Some(entry) = entries.take("persistent_client_expiration") {
         out.set_number("mqtt_session_expiry_max", parse_seconds(&entry)?, &entry)?;
+    }
+    Ok(())
+}
+
+fn translate_size_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    if let Some(entry) = entries.take("message_size_limit") {
+        let payload_bytes = entry.parse_limit()?;
+        out.set_number("mqtt_payload_bytes_max", payload_bytes, &entry)?;
+        // A packet that exceeds its own limit closes the connection, so that limit is never lowered.
+        let packet_bytes = payload_bytes.saturating_add(HEADER_BYTES);
+        if packet_bytes > Settings::default().mqtt_packet_bytes_max.0 {
+            out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
+        }
+    }
+    if let Some(entry) = entries.take("max_packet_size") {
+        out.set_number("mqtt_packet_bytes_max", entry.parse_limit()?, &entry)?;
     }
     Ok(())
 }

@@ -347,6 +347,7 @@ fn translate_entries(
     {
         out.set("virtual_hosts", vec!["/", &entry.value], &entry)?;
         out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
+        out.set_derived("mqtt_user_selects_virtual_host", true);
     }
 
     count_listed_peers(&entries, &mut out);

@@ -128,6 +128,7 @@ fn rabbitmq_values_are_converted() {
          message_bytes_max = '512 MiB'\nmemory_high_watermark = '1.0'\n\
          disk_free_limit = '1953125 KiB'\nlog_level = 'warn'\ndefault_pass = 'a#b c'\n\
          loopback_users = ['ops']\nvirtual_hosts = ['/', 'iot']\nmqtt_virtual_host = 'iot'\n\
+         mqtt_user_selects_virtual_host = true\n\
          default_permissions = ['.*', '^a\\.', '.*']",
     );
 }

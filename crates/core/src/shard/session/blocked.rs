@@ -32,6 +32,8 @@ impl Shard {
         body_bytes: u64,
     ) -> Option<PublishBlock> {
         let session_ref = self.clients.session_of(connection)?;
+        let mut upgraded = None;
+        let publish = self.with_upgraded_qos(publish, &mut upgraded);
         let route = self.cached_or_new_topic_route(session_ref, publish);
         let message = TopicMessage {
             topic: publish.topic,

@@ -1,5 +1,6 @@
 //! Changes the limits of MQTT sessions in a running shard. A change drops no message by itself.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use menzil_model::QueueId;
@@ -18,6 +19,10 @@ pub struct SessionQueueLimits {
     pub queue_qos0: bool,
     /// The longest expiry interval that a connecting client gets, in seconds.
     pub expiry_max: u32,
+    /// See [`ShardRules::upgrades_qos`](crate::ShardRules::upgrades_qos).
+    pub upgrades_qos: bool,
+    /// The limit on the bytes in flight to a client that connects.
+    pub in_flight_bytes_max: Option<NonZeroU32>,
 }
 
 /// The waiting messages of a session, as its limits count them.
@@ -49,6 +54,8 @@ impl Shard {
     /// Applies the limits to all sessions and shared subscriptions.
     #[doc(hidden)]
     pub fn set_session_limits(&mut self, limits: SessionQueueLimits) {
+        self.settings.rules.upgrades_qos = limits.upgrades_qos;
+        self.settings.rules.in_flight_bytes_max = limits.in_flight_bytes_max;
         let settings = &mut self.settings.sessions;
         settings.queue_qos0 = limits.queue_qos0;
         settings.expiry_max = limits.expiry_max;

@@ -121,7 +121,11 @@ impl Shard {
             state.session = Some(session_ref);
             state.withheld_credit = self.clients.withheld_credit.of_sessions;
         }
-        let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
+        let session_bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
+        let bytes_max = match self.settings.rules.in_flight_bytes_max {
+            Some(limit) => limit.get().min(session_bytes_max),
+            None => session_bytes_max,
+        };
         if let Some(session) = self.queues.session_mut(session_ref) {
             session.in_flight_at_handoff = Vec::new();
             session.connect_count += 1;

@@ -34,6 +34,8 @@ struct Publisher {
     session: QueueId,
     /// The session's slot if its client sent the message; `None` for a will.
     slot: Option<SlotIndex>,
+    /// The QoS of the PUBLISH, which is below that of an upgraded message.
+    qos: u8,
     /// The message is persistent even with QoS 0.
     force_persistent: bool,
 }
@@ -81,29 +83,33 @@ impl Shard {
         }
 
         self.queues.counters.published += 1;
-        let route = self.cached_or_new_topic_route(session_ref, publish);
+        let mut upgraded = None;
+        let message = self.with_upgraded_qos(publish, &mut upgraded);
+        let route = self.cached_or_new_topic_route(session_ref, message);
         self.budget.spend(route.pattern_matching_cost);
         self.budget.spend_on_recipients(route.sessions.len());
         self.count_publish_on_mqtt_exchange(publish, &route);
 
         let mut is_traced = false;
         if self.monitoring.must_observe_publishes() {
-            self.observe_mqtt_publish(connection, session_ref.id, publish, &route);
+            self.observe_mqtt_publish(connection, session_ref.id, message, &route);
             is_traced = self.begin_mqtt_story(Some(connection), session_ref.id, publish, &route);
         }
 
         let publisher = Publisher {
             session: session_ref.id,
             slot: Some(session_ref.slot),
+            qos: publish.qos,
             force_persistent: false,
         };
         // The fast path records no steps for a trace. It sends the acknowledgement itself.
-        let took_fast_path =
-            !is_traced && self.try_publish_on_mqtt_fast_path(cx, connection, publish, &route);
+        let took_fast_path = !is_traced
+            && message.qos == publish.qos
+            && self.try_publish_on_mqtt_fast_path(cx, connection, publish, &route);
         let (verdict, after) = if took_fast_path {
             (Verdict::Accepted, NO_WAIT)
         } else {
-            let (verdict, after) = self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
+            let (verdict, after) = self.publish_on_mqtt_slow_path(cx, publisher, message, &route);
             if is_traced {
                 self.end_mqtt_story(&route, (publish.qos > 0).then_some(verdict));
             }
@@ -127,6 +133,21 @@ impl Shard {
         // A client may repeat a refused QoS 2 message, and viewers must see that message only once.
         if !self.viewers.is_empty() && (publish.qos < 2 || verdict != Verdict::Full) {
             self.copy_mqtt_publish_to_viewers(cx.now, publish);
+        }
+    }
+
+    /// Returns the message that a PUBLISH becomes. With QoS 2, each subscriber gets it with the QoS
+    /// of its subscription. `storage` holds the changed copy.
+    #[inline]
+    pub(super) fn with_upgraded_qos<'a, 'b>(
+        &self,
+        publish: &'a TopicPublish<'b>,
+        storage: &'a mut Option<TopicPublish<'b>>,
+    ) -> &'a TopicPublish<'b> {
+        if self.settings.rules.upgrades_qos {
+            storage.insert(TopicPublish { qos: 2, ..*publish })
+        } else {
+            publish
         }
     }
 
@@ -186,14 +207,17 @@ impl Shard {
         publish: &TopicPublish<'_>,
         force_persistent: bool,
     ) {
-        let mut route = Box::default();
-        self.find_topic_route(session, publish, &mut route);
-        self.observe_will(publish, &route);
         let publisher = Publisher {
             session,
             slot: None,
+            qos: publish.qos,
             force_persistent,
         };
+        let mut upgraded = None;
+        let publish = self.with_upgraded_qos(publish, &mut upgraded);
+        let mut route = Box::default();
+        self.find_topic_route(session, publish, &mut route);
+        self.observe_will(publish, &route);
 
         // In a cluster, deliveries of the will wait until the end of the connection is committed.
         // Before that, the next leader could resume the connection or publish the will again.
@@ -323,7 +347,7 @@ impl Shard {
             return (Verdict::NoMatch, NO_WAIT);
         }
 
-        let is_atomic = self.is_atomic_mqtt_publish(publisher, publish);
+        let is_atomic = self.is_atomic_mqtt_publish(publisher);
         // A queue may still refuse an atomic publish, so no session gets it before admission.
         let (immediate, sessions) = if is_atomic && !route.queues.is_empty() {
             (Vec::new(), route.sessions.clone())
@@ -344,7 +368,7 @@ impl Shard {
             if is_atomic {
                 return (Verdict::Full, NO_WAIT);
             }
-            if publish.qos > 0 && !publisher.is_will() {
+            if publisher.qos > 0 && !publisher.is_will() {
                 // The publisher may send the refused message again, which would store it twice in a
                 // database. So the ingest queues, which feed databases, do not get it now.
                 admission.remove_ingest_queue_entries();
@@ -360,7 +384,7 @@ impl Shard {
             self.queues.count_routed_mqtt_publish(publisher);
         }
 
-        if publish.qos == 2 && !is_refused {
+        if publisher.qos == 2 && !is_refused {
             self.store_packet_id_with_message(publisher, publish, &mut admission);
         }
         let changes = self.will_removal_changes(publisher, route, &admission);
@@ -380,8 +404,8 @@ impl Shard {
     /// if the client resends refused messages, because some recipients would otherwise get it
     /// twice.
     #[inline]
-    fn is_atomic_mqtt_publish(&self, publisher: Publisher, publish: &TopicPublish<'_>) -> bool {
-        publish.qos == 2
+    fn is_atomic_mqtt_publish(&self, publisher: Publisher) -> bool {
+        publisher.qos == 2
             && publisher
                 .client_session()
                 .and_then(|session_ref| self.queues.session(session_ref)?.connection)

@@ -3,6 +3,7 @@
 //!
 //! A *stamp* is a property or header, such as a timestamp, that the broker adds to a message.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use menzil_model::fact::{ExchangeKind, PolicyDefinition};
@@ -37,6 +38,12 @@ pub struct ShardRules {
     /// Whether the byte limit of an MQTT session counts as mosquitto's does.
     #[doc(hidden)]
     pub sessions_count_payloads: bool,
+    /// Whether the messages of MQTT clients are stored and delivered as if they had QoS 2.
+    #[doc(hidden)]
+    pub upgrades_qos: bool,
+    /// An MQTT client gets no further QoS 1 or 2 message while this many bytes are in flight to it.
+    #[doc(hidden)]
+    pub in_flight_bytes_max: Option<NonZeroU32>,
     /// If set, the publishers of retained messages are recorded, and checked for each new subscription.
     #[doc(hidden)]
     pub retained_source_check: Option<Arc<dyn RetainedSourceCheck>>,

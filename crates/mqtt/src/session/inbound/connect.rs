@@ -189,6 +189,10 @@ impl Inbound {
             let text = "CONNECT: Will QoS exceeds the maximum QoS [MQTT-3.2.2-12]";
             return Err(Fault::new(ReasonCode::QosNotSupported, text));
         }
+        if will.payload.len() as u64 > self.config.payload_bytes_max {
+            let text = "CONNECT: the Will Payload is larger than allowed";
+            return Err(Fault::new(ReasonCode::PacketTooLarge, text));
+        }
         if will.retain && !self.config.retain_available {
             let text =
                 "CONNECT: Will Retain is set, but retained messages are disabled [MQTT-3.2.2-13]";

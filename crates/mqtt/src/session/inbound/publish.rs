@@ -15,7 +15,7 @@ use crate::codec::{
     decode_publish_start, is_bridge_state,
 };
 use crate::session::action::{Action, Outgoing, OwnedPublish, Sink};
-use crate::session::config::Denied;
+use crate::session::config::{Denied, MqttConfig};
 use crate::session::fault::Fault;
 
 const PROPERTIES_BYTES_MAX: usize = 1 << 20;
@@ -62,11 +62,11 @@ impl Inbound {
             payload,
         };
 
-        if !may_publish(self.config.dollar_topics, topic, out) {
+        if let Some(reason) = find_denial(&self.config, topic, publish.payload.len() as u64, out) {
             let packet_id = message.packet_id;
             let qos = message.qos;
             let topic = Bytes::copy_from_slice(topic);
-            self.deny_publish(packet_id, qos, topic, out);
+            self.deny_publish(packet_id, qos, topic, reason, out);
         } else if self.config.checks_payload_format && !matches_payload_format(&message) {
             return refuse_payload_format(message.packet_id, message.qos, out);
         } else {
@@ -83,7 +83,9 @@ impl Inbound {
             return false;
         };
         let publish = &start.publish;
-        if self.check_publish(publish, start.payload_bytes).is_err() {
+        if self.check_publish(publish, start.payload_bytes).is_err()
+            || start.payload_bytes as u64 > self.config.payload_bytes_max
+        {
             return false;
         }
         let topic = self
@@ -235,8 +237,9 @@ impl Inbound {
     ) -> Result<(), Fault> {
         let qos = Qos::new(publish.qos).unwrap_or(Qos::AtMostOnce);
         self.enforce_receive_maximum(qos, out)?;
-        if !may_publish(self.config.dollar_topics, &publish.topic, out) {
-            self.deny_publish(publish.packet_id, publish.qos, publish.topic, out);
+        let payload_bytes = publish.borrowed().payload_bytes();
+        if let Some(reason) = find_denial(&self.config, &publish.topic, payload_bytes, out) {
+            self.deny_publish(publish.packet_id, publish.qos, publish.topic, reason, out);
             return Ok(());
         }
         let message = publish.borrowed();
@@ -247,15 +250,22 @@ impl Inbound {
         Ok(())
     }
 
-    /// Handles an unauthorized publish. MQTT 5.0 reports the error in the acknowledgement. Earlier
+    /// Handles a denied publish. MQTT 5.0 reports `denial` in the acknowledgement. Earlier
     /// versions cannot, so the settings decide whether to acknowledge the discarded message, to
     /// ignore it, or to close the connection.
     #[cold]
-    fn deny_publish(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
+    fn deny_publish(
+        &mut self,
+        packet_id: u16,
+        qos: u8,
+        topic: Bytes,
+        denial: ReasonCode,
+        out: &mut dyn Sink,
+    ) {
         let is_bridge_state = qos < 2 && mount::is_bridge_state_topic(&self.config, &topic);
         out.action(Action::Denied { topic, qos });
         let reason = if self.version.is_5() {
-            ReasonCode::NotAuthorized
+            denial
         } else if is_bridge_state || self.config.acknowledges_denied {
             // A mosquitto bridge publishes its connection state after every CONNACK, so closing
             // would cause a reconnect loop.
@@ -263,7 +273,7 @@ impl Inbound {
         } else {
             match self.config.denied_before_5 {
                 Denied::Close => self.close_denied(out),
-                Denied::Silent => out.discard(ReasonCode::NotAuthorized, None),
+                Denied::Silent => out.discard(denial, None),
             }
             return;
         };
@@ -279,6 +289,25 @@ impl Inbound {
 #[inline]
 fn message_expiry(publish: &Publish<'_>) -> Option<u32> {
     publish.properties.number(PropertyId::MessageExpiryInterval)
+}
+
+/// Returns the reason why a publish is denied, if it is.
+#[inline]
+fn find_denial(
+    config: &MqttConfig,
+    topic: &[u8],
+    payload_bytes: u64,
+    out: &mut dyn Sink,
+) -> Option<ReasonCode> {
+    if payload_bytes > config.payload_bytes_max {
+        out.report_oversized();
+        // Packet too large (0x95) is not allowed in PUBACK or PUBREC (§3.4.2.1).
+        Some(ReasonCode::ImplementationSpecific)
+    } else if may_publish(config.dollar_topics, topic, out) {
+        None
+    } else {
+        Some(ReasonCode::NotAuthorized)
+    }
 }
 
 /// Whether the client may publish to the topic. Unless `dollar_topics` is set, topics that begin

@@ -381,13 +381,17 @@ impl Connection {
 
     /// Counts denied publishes. Only the first denial of each connection is logged, subject to a
     /// rate limit.
-    pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8]) {
+    pub(super) fn log_denied_publish(&mut self, count: u64, topic: &[u8], is_oversized: bool) {
         let node = &self.state.node;
         node.mqtt_denied.fetch_add(count, Ordering::Relaxed);
         if !self.denials_logged.publish && self.service.should_log_denial(node.clock.uptime_ms()) {
             self.denials_logged.publish = true;
             let message = "publish denied; further denials on this connection are not logged";
-            let reason = self.access.publish_denial_reason(topic);
+            let reason = if is_oversized {
+                "the payload exceeds mqtt_payload_bytes_max (message_size_limit)".into()
+            } else {
+                self.access.publish_denial_reason(topic)
+            };
             let user = self.access.user().as_bytes();
             self.warn(
                 message,
