@@ -102,17 +102,15 @@ def test_an_upgraded_message_follows_a_reload_and_survives_a_crash(node, port):
     assert received(resume(server.mqtt_port, "offline"), 3) == [(b"zero", 2), (b"one", 2), (b"again", 2)]
 
 
-def test_max_inflight_bytes_limits_the_unacknowledged_messages(node, tmp_path, port):
-    def story(port):
-        reader = connect(port)
-        reader.subscribe(("a", 1))
-        writer = connect(port)
-        for number in range(5):
-            writer.publish("a", bytes([number]) * 1000, 1)
-        first = [reader.message() for _ in range(3)]
-        reader.silence()
-        for message in first:
-            reader.send_ack(rawmqtt.PUBACK, message.packet_id)
-        return [message.payload[0] for message in first] + [payload[0] for payload in reader.payloads(2)]
-
-    assert on_both(node, tmp_path, port, story, "max_inflight_bytes 2500") == list(range(5))
+def test_max_inflight_bytes_limits_the_unacknowledged_messages(node, port):
+    """Mosquitto 2.0.11 sends a fourth message here, against its manual, so it is no reference."""
+    server = node(configuration(port, "max_inflight_bytes 2500"))
+    reader = connect(server.mqtt_port)
+    reader.subscribe(("a", 1))
+    payloads = [bytes([number]) * 1000 for number in range(5)]
+    connect(server.mqtt_port).publish_all([("a", payload) for payload in payloads])
+    first = [reader.message() for _ in range(3)]
+    reader.silence()
+    for message in first:
+        reader.send_ack(rawmqtt.PUBACK, message.packet_id)
+    assert [message.payload for message in first] + reader.payloads(2) == payloads
