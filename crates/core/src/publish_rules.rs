@@ -32,6 +32,18 @@ pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
         && !queue.holds_delayed_messages()
 }
 
+/// Whether a message must be enqueued even for the recipients that are ready. They then share its body,
+/// whereas a direct delivery copies it into each connection.
+#[inline]
+pub(crate) fn must_share_body(body_bytes: u64, recipient_count: usize) -> bool {
+    /// The protocols copy a smaller body in any case.
+    const COPIED_BYTES_MAX: u64 = 4096;
+    const COPIES_BYTES_MAX: u64 = 256 << 10;
+
+    body_bytes > COPIED_BYTES_MAX
+        && body_bytes * (recipient_count as u64).saturating_sub(1) > COPIES_BYTES_MAX
+}
+
 /// The number and size of the entries that a queue has accepted but not yet enqueued.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingTotals {

@@ -47,3 +47,24 @@ def test_the_fleet_shares_its_reads_and_raises_no_alarm(node, qos):
     assert growth < 56 << 20
     assert "alarm" not in server.logged()
     assert devices[0].payloads(600) == PAYLOADS[200:]
+
+
+def test_a_transaction_reaches_offline_sessions_in_order_and_within_their_limit(node):
+    """Most of this many sessions are in their compact form."""
+    server = node(mqtt_session_messages_max=40, mqtt_session_limit="drop-oldest")
+    for number in range(DEVICES):
+        device = server.mqtt(f"device-{number}", clean=False)
+        device.subscribe(("all", 1))
+        device.disconnect()
+    with server.amqp() as conn:
+        conn.call(conn.channel(), "tx.select")
+        for first in 0, 25:
+            for payload in PAYLOADS[first:first + 25]:
+                conn.publish(1, "amq.topic", "all", payload, {"delivery_mode": 2})
+            conn.call(1, "tx.commit")
+    for numbers in range(0, DEVICES, 50), range(1, DEVICES, 50):
+        for number in numbers:
+            device = server.mqtt(f"device-{number}", clean=False)
+            assert device.payloads(40) == PAYLOADS[10:50]
+            device.silence()
+        server.crash()

@@ -105,8 +105,9 @@ impl AdmissionChecker<'_> {
         let queue = match stored {
             StoredQueue::Queue(queue) => queue,
             StoredQueue::Offline(session) => {
-                let entry = session.new_durable_entry(flags, cx.now, outgoing.ttl, bytes);
-                if entry.is_some() && is_stored && pending_totals.count == 0 {
+                let entry =
+                    session.new_durable_entry(flags, cx.now, outgoing.ttl, bytes, pending_totals);
+                if entry.is_some() && is_stored {
                     return entry;
                 }
                 // Unlike an immutable lookup, this limits the number of rebuilt sessions.

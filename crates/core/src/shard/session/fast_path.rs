@@ -89,7 +89,9 @@ impl Shard {
             Body::Whole(_) | Body::Parts(_) => return false,
         };
 
-        if needs_general_path(publish, route) {
+        if needs_general_path(publish, route)
+            || rules::must_share_body(body.len() as u64, route.sessions.len())
+        {
             return false;
         }
 
@@ -539,7 +541,13 @@ fn action_for_dormant_session(
         return Some(FastPathAction::Drop);
     }
     session
-        .new_durable_entry(flags, now, publish.ttl(), publish.total_bytes())
+        .new_durable_entry(
+            flags,
+            now,
+            publish.ttl(),
+            publish.total_bytes(),
+            rules::PendingTotals::NONE,
+        )
         .map(FastPathAction::Enqueue)
 }
 
