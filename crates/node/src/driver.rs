@@ -55,7 +55,7 @@ use connection::ConnectionHandle;
 use fetcher::FetchQueue;
 use shard_driver::FlushList;
 
-pub(crate) use commit::commit_loop;
+pub(crate) use commit::{commit_loop, release_loop};
 
 /// Publishers are paused when the prepared segments have less free space than this.
 const FREE_SEGMENT_BYTES_MIN: u64 = 256 << 10;

@@ -8,12 +8,13 @@ use std::{io, thread};
 use menzil_base::fatal::stop_node;
 
 use crate::driver::checkpointer::{self, CheckpointRequest};
-use crate::driver::{Node, commit_loop, fetcher};
+use crate::driver::{Node, commit_loop, fetcher, release_loop};
 use crate::resources::monitor::watermarks;
 
 /// The storage threads, which run until [`Threads::stop`].
 pub struct Threads {
     journal_writer: thread::JoinHandle<()>,
+    releaser: thread::JoinHandle<()>,
     readers: Vec<thread::JoinHandle<()>>,
     replication: Vec<thread::JoinHandle<()>>,
     pager: thread::JoinHandle<()>,
@@ -39,8 +40,16 @@ impl Threads {
         };
         let sender = checkpoint_sender.clone();
         let (monitor_sender, stop) = mpsc::channel();
+        let (overflow, released) = mpsc::channel();
         Ok(Self {
-            journal_writer: spawn("journal", Box::new(move |node| commit_loop(&node, &sender)))?,
+            journal_writer: spawn(
+                "journal",
+                Box::new(move |node| commit_loop(&node, &sender, &overflow)),
+            )?,
+            releaser: spawn(
+                "release",
+                Box::new(move |node| release_loop(&node, &released)),
+            )?,
             readers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
@@ -83,6 +92,7 @@ impl Threads {
         self.replication.into_iter().for_each(join);
         node.journal.close();
         join(self.journal_writer);
+        join(self.releaser);
     }
 }
 
