@@ -133,6 +133,14 @@ pub(crate) fn write_frame(
     }
 }
 
+/// Appends the header of a frame whose body of `body_bytes` follows separately.
+pub(crate) fn write_frame_header(out: &mut Vec<u8>, channel: u16, body_bytes: usize) {
+    let [channel_high, channel_low] = channel.to_be_bytes();
+    let size = usize::from(DATA_OFFSET) * size_of::<u32>() + body_bytes;
+    out.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
+    out.put(&[DATA_OFFSET, AMQP_FRAME_TYPE, channel_high, channel_low]);
+}
+
 /// Appends a frame without a payload.
 pub(crate) fn write_performative(out: &mut Vec<u8>, channel: u16, code: u16, fields: &[Value<'_>]) {
     // The descriptors of all SASL frames are higher than those of the AMQP performatives.

@@ -12,6 +12,7 @@ mod address;
 mod attach;
 mod context;
 mod effects;
+mod encoded_message;
 mod endpoint;
 mod envelope;
 mod fault;

@@ -158,7 +158,8 @@ impl Session {
             after: NO_COMMIT,
             credit: NO_CREDIT,
         };
-        let enqueue_result = response_link.enqueue(cx, &mut self.window, head, None, message);
+        let enqueue_result =
+            response_link.enqueue(cx, &mut self.window, head, None, message.into());
         self.send_blocked(cx);
         self.detach_on_link_error(cx, pending.response_handle, enqueue_result)
     }

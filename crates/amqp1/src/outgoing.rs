@@ -7,15 +7,18 @@
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
 use menzil_core::forwarding::MessageId;
 use menzil_core::{Body, DeliveryContent, DeliveryRef, LinkRequest, Request};
-use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Properties};
 
 use crate::context::Context;
+use crate::encoded_message::EncodedMessage;
 use crate::fault::{Fault, condition::MESSAGE_SIZE_EXCEEDED};
 use crate::frame::encode_to_vec;
 use crate::performative::Flow;
 use crate::session::Link;
 use crate::window::{DeliveryHead, TRANSFER_HEADER_BYTES, Window, remaining_grant};
+
+/// A larger body of a stored message is shared instead of copied.
+const COPIED_BYTES_MAX: u64 = 4096;
 
 /// The state of an outgoing link.
 #[derive(Debug)]
@@ -197,9 +200,18 @@ impl OutgoingLink {
             .min(u64::from(cx.client_frame_max) - TRANSFER_HEADER_BYTES as u64);
         let fits_single_frame =
             |body: &[u8]| (wrapping.bytes_max() + body.len()) as u64 <= single_frame_bytes_max;
+        let shared = match delivery.content {
+            DeliveryContent::Stored(stored)
+                if stored.body_bytes() > COPIED_BYTES_MAX && wrapping.is_plain() =>
+            {
+                Some(stored)
+            }
+            DeliveryContent::Stored(_) | DeliveryContent::Passing { .. } => None,
+        };
         // `send_single_frame` always uses the delivery number as the delivery tag.
         let can_send_directly = window.can_send_now() && !self.tags_have_message_ids;
         if can_send_directly
+            && shared.is_none()
             && let Body::Whole(body) = body
             && fits_single_frame(body)
         {
@@ -208,7 +220,10 @@ impl OutgoingLink {
             return Ok(SendStatus::Sent);
         }
 
-        let message = encode_to_vec(|out| write_message(wrapping, body, out));
+        let message = match shared {
+            Some(stored) => EncodedMessage::sharing(wrapping, stored),
+            None => encode_to_vec(|out| write_message(wrapping, body, out)).into(),
+        };
         // On a link with message identifiers, the shard passes each one as the consumer tag.
         let has_id = self.tags_have_message_ids
             && MessageId::of_tag(delivery.consumer_tag.as_bytes()).is_some();
@@ -224,13 +239,13 @@ impl OutgoingLink {
         window: &mut Window,
         head: DeliveryHead,
         tag: Option<Name>,
-        message: Vec<u8>,
+        message: EncodedMessage,
     ) -> Result<(), Fault> {
-        if message.len() as u64 > self.message_bytes_max {
+        if message.unsent_bytes() as u64 > self.message_bytes_max {
             // The delivery is dropped, so its bytes no longer count against the shard's output
             // limit.
             cx.output.credit += head.credit;
-            let size = message.len();
+            let size = message.unsent_bytes();
             let limit = self.message_bytes_max;
             let description = format!(
                 "a message of {size} bytes exceeds the receiver's max-message-size of {limit}"
@@ -315,16 +330,6 @@ fn delivery_count(properties: &[u8]) -> Option<u32> {
 fn write_message(wrapping: &Wrapping, body: Body<'_>, out: &mut Vec<u8>) {
     match body {
         Body::Whole(body) => wrapping.write(body, out),
-        // The body is one contiguous part of the message, so its chunks need no joining first.
-        Body::Parts(parts) if wrapping.is_plain() => {
-            let size = parts.iter().map(|part| part.as_ref().len()).sum();
-            out.reserve_exact(size + wrapping.bytes_max());
-            wrapping.write_head(size, out);
-            for part in parts {
-                out.put(part);
-            }
-            out.put(wrapping.footer());
-        }
         Body::Parts(parts) => wrapping.write(&parts.concat(), out),
     }
 }

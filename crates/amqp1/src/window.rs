@@ -11,8 +11,11 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use crate::context::{Context, FlowRenewal};
+use crate::encoded_message::EncodedMessage;
 use crate::fault::{Fault, condition};
-use crate::frame::{AMQP_FRAME_TYPE, encode_to_vec, write_frame, write_performative};
+use crate::frame::{
+    AMQP_FRAME_TYPE, encode_to_vec, write_frame, write_frame_header, write_performative,
+};
 use crate::performative::Flow;
 use crate::settle::UnsettledDeliveries;
 use crate::wire::{NO_COMMIT, NO_CREDIT};
@@ -64,9 +67,11 @@ struct BlockedDelivery {
     head: DeliveryHead,
     /// The delivery tag, if it is not the delivery number.
     tag: Option<Name>,
-    message: Vec<u8>,
-    /// The delivery number and the number of bytes sent, once the first frame has been sent.
-    progress: Option<(u32, usize)>,
+    message: EncodedMessage,
+    /// The delivery's share of [`Context::blocked_bytes`].
+    memory_bytes: usize,
+    /// The delivery number, once the first frame has been sent.
+    id: Option<u32>,
 }
 
 /// Returns what remains of a grant that the peer made when it had seen `seen` of the `sent`
@@ -182,28 +187,52 @@ impl Window {
         let id = self.unsettled.add(head.unsettled);
         let has_more = false;
         let transfer = encode_transfer(head, id, has_more);
-        self.send_part(cx, head, has_more, &transfer, message);
-    }
-
-    /// Sends one frame of a delivery. The credit is returned with the last frame.
-    #[inline]
-    fn send_part(
-        &mut self,
-        cx: &mut Context,
-        head: DeliveryHead,
-        has_more: bool,
-        transfer: &[u8],
-        payload: impl FnOnce(&mut Vec<u8>),
-    ) {
-        self.remote_incoming -= 1;
-        self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
-        let credit = if has_more { NO_CREDIT } else { head.credit };
-        cx.output.write(head.after, credit, |out| {
+        self.count_frame();
+        cx.output.write(head.after, head.credit, |out| {
             write_frame(out, AMQP_FRAME_TYPE, self.channel, |out| {
-                out.put(transfer);
-                payload(out);
+                out.put(&transfer);
+                message(out);
             });
         });
+    }
+
+    #[inline]
+    fn count_frame(&mut self) {
+        self.remote_incoming -= 1;
+        self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
+    }
+
+    /// Sends the next frame of a delivery. The credit is returned with the last frame.
+    fn send_next_frame(&mut self, cx: &mut Context, delivery: &mut BlockedDelivery) {
+        let head = delivery.head;
+        let id = *delivery
+            .id
+            .get_or_insert_with(|| self.unsettled.add(head.unsettled));
+        let header_bytes = if delivery.tag.is_some() {
+            TAGGED_TRANSFER_HEADER_BYTES
+        } else {
+            TRANSFER_HEADER_BYTES
+        };
+        let message = &mut delivery.message;
+        let payload_bytes_max = cx.client_frame_max as usize - header_bytes;
+        let has_more = message.unsent_bytes() > payload_bytes_max;
+        let transfer: &[u8] = match &delivery.tag {
+            None => &encode_transfer(head, id, has_more),
+            Some(tag) => &encode_tagged_transfer(head, id, tag, has_more),
+        };
+
+        self.count_frame();
+        let mut payload_bytes = message.unsent_bytes().min(payload_bytes_max);
+        cx.output.write(head.after, NO_CREDIT, |out| {
+            write_frame_header(out, self.channel, transfer.len() + payload_bytes);
+            out.put(transfer);
+        });
+        while let Some(part) = message.take(payload_bytes) {
+            payload_bytes -= part.len();
+            let is_last = message.unsent_bytes() == 0;
+            let credit = if is_last { head.credit } else { NO_CREDIT };
+            cx.output.share(part, credit);
+        }
     }
 
     /// Queues a message for [`Window::send_next_blocked`].
@@ -212,9 +241,10 @@ impl Window {
         cx: &mut Context,
         mut head: DeliveryHead,
         tag: Option<Name>,
-        message: Vec<u8>,
+        message: EncodedMessage,
     ) {
-        cx.blocked_bytes += message.len() + size_of::<BlockedDelivery>();
+        let memory_bytes = message.unsent_bytes() + size_of::<BlockedDelivery>();
+        cx.blocked_bytes += memory_bytes;
         // The delivery has to wait, so its credit is returned early. See `BLOCKED_BYTES_MAX`.
         if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX && !cx.is_memory_short {
             cx.output.credit += std::mem::take(&mut head.credit);
@@ -223,7 +253,8 @@ impl Window {
             head,
             tag,
             message,
-            progress: None,
+            memory_bytes,
+            id: None,
         });
     }
 
@@ -232,29 +263,11 @@ impl Window {
     pub(crate) fn send_next_blocked(&mut self, cx: &mut Context) -> Option<u32> {
         let mut delivery = self.blocked.pop_front()?;
         while self.remote_incoming > 0 {
-            let (id, sent) = match delivery.progress {
-                Some(progress) => progress,
-                None => (self.unsettled.add(delivery.head.unsettled), 0),
-            };
-            let header_bytes = if delivery.tag.is_some() {
-                TAGGED_TRANSFER_HEADER_BYTES
-            } else {
-                TRANSFER_HEADER_BYTES
-            };
-            let payload_bytes_max = cx.client_frame_max as usize - header_bytes;
-            let end = delivery.message.len().min(sent + payload_bytes_max);
-            let part = delivery.message.get(sent..end)?;
-            let has_more = end < delivery.message.len();
-            let transfer: &[u8] = match &delivery.tag {
-                None => &encode_transfer(delivery.head, id, has_more),
-                Some(tag) => &encode_tagged_transfer(delivery.head, id, tag, has_more),
-            };
-            self.send_part(cx, delivery.head, has_more, transfer, |out| out.put(part));
-            if !has_more {
-                cx.blocked_bytes -= delivery.message.len() + size_of::<BlockedDelivery>();
+            self.send_next_frame(cx, &mut delivery);
+            if delivery.message.unsent_bytes() == 0 {
+                cx.blocked_bytes -= delivery.memory_bytes;
                 return Some(delivery.head.handle);
             }
-            delivery.progress = Some((id, end));
         }
         self.blocked.push_front(delivery);
         None
@@ -270,7 +283,7 @@ impl Window {
         self.unsettled.remove_link_deliveries(link);
         self.blocked.retain(|blocked| {
             if blocked.head.handle == handle {
-                cx.blocked_bytes -= blocked.message.len() + size_of::<BlockedDelivery>();
+                cx.blocked_bytes -= blocked.memory_bytes;
                 cx.output.credit += blocked.head.credit;
             }
             blocked.head.handle != handle

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use menzil_amqp1_codec::{Value, code};
 use menzil_core::Outbox;
 use menzil_model::ChannelId;
@@ -45,6 +46,8 @@ pub(crate) struct OutputQueue {
     /// The consecutive ranges of `waiting_frames`, in ascending order of the journal index that
     /// they wait for.
     waiting_ranges: VecDeque<WaitingRange>,
+    /// The size of the shared parts in `waiting_ranges`.
+    waiting_shared_bytes: usize,
     outcomes: VecDeque<OutcomeRange>,
     /// Whether the last outcome was queued since the last flush. An older outcome is not extended,
     /// because that would delay it until a later commit.
@@ -56,6 +59,8 @@ pub(crate) struct OutputQueue {
 struct WaitingRange {
     after: u64,
     bytes: usize,
+    /// A part of a message that follows these bytes.
+    shared: Bytes,
     credit: u64,
 }
 
@@ -115,16 +120,31 @@ impl OutputQueue {
         encode(&mut self.waiting_frames);
         let bytes = self.waiting_frames.len() - start;
         match self.waiting_ranges.back_mut() {
-            Some(last) if last.after >= after => {
+            Some(last) if last.after >= after && last.shared.is_empty() => {
                 last.bytes += bytes;
                 last.credit += credit;
             }
             _ => self.waiting_ranges.push_back(WaitingRange {
-                after,
+                after: after.max(self.last_waiting_index()),
                 bytes,
+                shared: Bytes::new(),
                 credit,
             }),
         }
+    }
+
+    /// Continues the last frame with a part of a message, which is not copied unless it is small.
+    pub(crate) fn share(&mut self, part: Bytes, credit: u64) {
+        if self.waiting_ranges.is_empty() {
+            return share_in_outbox(&mut self.outbox, &[], part, credit);
+        }
+        self.waiting_shared_bytes += part.len();
+        self.waiting_ranges.push_back(WaitingRange {
+            after: self.last_waiting_index(),
+            bytes: 0,
+            shared: part,
+            credit,
+        });
     }
 
     /// Sends a frame that no later outcome may overtake.
@@ -173,20 +193,18 @@ impl OutputQueue {
     /// Moves the frames and outcomes whose index is committed to the outbox.
     pub(crate) fn flush(&mut self) {
         let committed = self.committed;
-        let mut bytes = 0;
-        let mut credit = 0;
+        let mut start = 0;
         while let Some(range) = self
             .waiting_ranges
             .pop_front_if(|range| range.after <= committed)
         {
-            bytes += range.bytes;
-            credit += range.credit;
+            let frames = self.waiting_frames.get(start..start + range.bytes);
+            start += range.bytes;
+            self.waiting_shared_bytes -= range.shared.len();
+            let frames = frames.unwrap_or_default();
+            share_in_outbox(&mut self.outbox, frames, range.shared, range.credit);
         }
-        if bytes > 0 {
-            write_to_outbox(&mut self.outbox, credit, |out| {
-                out.put(self.waiting_frames.drain(..bytes).as_slice());
-            });
-        }
+        self.waiting_frames.drain(..start);
 
         self.can_extend_outcome = false;
         while let Some(mut outcome) = self.outcomes.pop_front_if(|next| next.after <= committed) {
@@ -210,6 +228,7 @@ impl OutputQueue {
     pub(crate) fn pending_bytes(&self) -> usize {
         self.outbox.pending_bytes()
             + self.waiting_frames.len()
+            + self.waiting_shared_bytes
             + OUTCOME_BYTES * self.outcomes.len()
     }
 
@@ -244,6 +263,16 @@ impl OutputQueue {
 fn write_to_outbox(outbox: &mut Outbox, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
     let start = outbox.end();
     outbox.write(encode);
+    if credit > 0 {
+        outbox.mark(start, credit);
+    }
+}
+
+/// As [`write_to_outbox`], for frames that a shared part follows.
+fn share_in_outbox(outbox: &mut Outbox, frames: &[u8], part: Bytes, credit: u64) {
+    let start = outbox.end();
+    outbox.write(|out| out.put(frames));
+    outbox.share(part);
     if credit > 0 {
         outbox.mark(start, credit);
     }

@@ -39,13 +39,16 @@ struct FastPathPublish<'a> {
 }
 
 impl<'a> FastPathPublish<'a> {
-    /// Returns `None` if the body is not contiguous or is too large for one record.
+    /// Returns `None` if the body is not contiguous, or is too large for one record or for its recipients to copy.
     #[inline]
     fn try_new(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
         let body = match publish.body {
             Body::Whole(body) if body.len() <= chunk_bytes => body,
             Body::Whole(_) | Body::Parts(_) => return None,
         };
+        if rules::must_share_body(body.len() as u64, route.targets.len()) {
+            return None;
+        }
         let extent = Extent {
             body_bytes: body.len() as u64,
             total_bytes: publish.total_bytes(),

@@ -349,7 +349,9 @@ impl Shard {
 
         let is_atomic = self.is_atomic_mqtt_publish(publisher);
         // A queue may still refuse an atomic publish, so no session gets it before admission.
-        let (immediate, sessions) = if is_atomic && !route.queues.is_empty() {
+        let must_enqueue = (is_atomic && !route.queues.is_empty())
+            || rules::must_share_body(publish.payload_bytes(), route.sessions.len());
+        let (immediate, sessions) = if must_enqueue {
             (Vec::new(), route.sessions.clone())
         } else {
             self.queues
