@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use menzil_cluster::NodeId;
+use menzil_core::Shard;
 use serde::{Deserialize, Serialize};
 
 use super::obstacles::{ask, estimate_handoff_bytes};
@@ -20,6 +21,9 @@ const ROOM_SERVICE: &str = "move-room";
 const TOLERATED_BYTES: u64 = 8 << 20;
 /// A smaller handoff is always accepted.
 const IGNORED_BYTES: u64 = 64 << 10;
+
+/// Cached messages count as paged out once they take the memory watermark divided by this.
+const CACHE_DIVISOR: u64 = 8;
 
 /// The estimated handoffs of all virtual hosts that a node leads.
 #[derive(Default, Deserialize, Serialize)]
@@ -138,7 +142,7 @@ fn find_shortage(
         ),
     });
     let disk_bytes = bytes + other_bytes + node.pager.unwritten_bytes();
-    let of_disk = (is_paged && !watermarks::has_disk_room(node, disk_bytes)).then(|| Shortage {
+    let of_disk = (is_paged && !has_disk_room(node, disk_bytes)).then(|| Shortage {
         bytes,
         reason: format!(
             "{} MiB of transient messages would leave {name} too little disk space before its alarm",
@@ -147,4 +151,19 @@ fn find_shortage(
     });
     let shortages = of_disk.into_iter().chain(of_memory);
     shortages.max_by_key(|shortage| shortage.bytes)
+}
+
+/// Whether `bytes` fit on the disk, beside the messages of earlier handoffs that are still cached. Those
+/// are paged out together when more virtual hosts share the cache.
+fn has_disk_room(node: &Node, bytes: u64) -> bool {
+    let usage = node.alarms.usage();
+    if watermarks::has_disk_room(node, bytes.saturating_add(usage.memory_limit)) {
+        return true;
+    }
+    let shards = node.shards.all();
+    let cached_bytes: u64 = shards
+        .map(|shard| shard.inspect(Shard::content_bytes))
+        .sum();
+    let stays_cached = cached_bytes + bytes < usage.memory_limit / CACHE_DIVISOR;
+    watermarks::has_disk_room(node, bytes + if stays_cached { 0 } else { cached_bytes })
 }
