@@ -14,6 +14,7 @@ mod recovery;
 pub mod refounding;
 mod reload;
 mod restored;
+mod runtime;
 mod server;
 mod serving;
 mod signals;

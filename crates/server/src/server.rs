@@ -345,11 +345,7 @@ fn prepare_start(
 }
 
 fn build_runtime() -> Result<Runtime, String> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("menzil")
-        .build()
-        .map_err(|error| format!("cannot start threads: {error}"))
+    crate::runtime::build().map_err(|error| format!("cannot start threads: {error}"))
 }
 
 fn start_backup(
