@@ -10,6 +10,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// How long a Tokio worker waits for one holder before it passes its other tasks to another thread.
 const WORKER_WAIT_MAX: Duration = Duration::from_millis(20);
+/// How much longer it waits if the lock has changed hands meanwhile.
+const QUEUE_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// A measurement is packed into one `u64`: the duration in microseconds in this many low bits, and
 /// the minute in which it ended above them. A later minute therefore compares greater.
@@ -82,15 +84,19 @@ impl<T> TimedMutex<T> {
         if let Some(guard) = self.mutex.try_lock_for(WORKER_WAIT_MAX) {
             return guard;
         }
-        // If the lock is changing hands, more threads would only make its queue longer.
-        let is_one_hold = finished.load(Relaxed) == finished_before;
         let has_workers = Handle::try_current()
             .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if is_one_hold && has_workers {
-            tokio::task::block_in_place(|| self.mutex.lock())
-        } else {
-            self.mutex.lock()
+        if !has_workers {
+            return self.mutex.lock();
         }
+        // If the lock is changing hands, more threads would only make its queue longer. But the
+        // next hold can be the long one.
+        if finished.load(Relaxed) != finished_before
+            && let Some(guard) = self.mutex.try_lock_for(QUEUE_WAIT_MAX)
+        {
+            return guard;
+        }
+        tokio::task::block_in_place(|| self.mutex.lock())
     }
 
     /// The sum of all holds that have ended.
