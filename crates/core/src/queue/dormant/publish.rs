@@ -7,7 +7,6 @@ use menzil_model::fact::Entry;
 
 use super::{Client, DormantSession};
 use crate::mqtt::DeliveryFlags;
-use crate::publish_rules::PendingTotals;
 use crate::queue::{DeliveryOrder, QueueItem, mqtt_session_sequence};
 
 impl DormantSession {
@@ -27,16 +26,16 @@ impl DormantSession {
             .exceeds_length_limit(self.backlog().count + count, self.size_for_limit() + bytes)
     }
 
-    /// Returns the entry that follows the `pending` ones of a transaction, for a message of `bytes` that is
-    /// written to the journal. Returns `None` unless the client is offline and the entry is durable and
-    /// within the limits.
+    /// Returns the entry for a message that is written to the journal, after the `pending_count` entries of
+    /// its transaction. `bytes` is their size together with the message. Returns `None` unless the client
+    /// is offline and the entry is durable and within the limits.
     pub(crate) fn new_durable_entry(
         &self,
         flags: DeliveryFlags,
         now: u64,
         ttl: Option<u64>,
+        pending_count: u64,
         bytes: u64,
-        pending: PendingTotals,
     ) -> Option<Entry> {
         let Client::Offline { next_sequence, .. } = self.client else {
             return None;
@@ -44,10 +43,10 @@ impl DormantSession {
         let is_possible = self.durable
             && flags.qos > 0
             && self.settings.message_ttl.is_none()
-            && !self.would_exceed_length_limit(pending.count + 1, pending.bytes + bytes);
+            && !self.would_exceed_length_limit(pending_count + 1, bytes);
         is_possible.then(|| Entry {
             queue: self.id,
-            sequence: mqtt_session_sequence(next_sequence + pending.count, flags.to_bits()),
+            sequence: mqtt_session_sequence(next_sequence + pending_count, flags.to_bits()),
             expires_at: ttl.map(|ttl| now.saturating_add(ttl)),
             durable: true,
         })

@@ -105,8 +105,13 @@ impl AdmissionChecker<'_> {
         let queue = match stored {
             StoredQueue::Queue(queue) => queue,
             StoredQueue::Offline(session) => {
-                let entry =
-                    session.new_durable_entry(flags, cx.now, outgoing.ttl, bytes, pending_totals);
+                let entry = session.new_durable_entry(
+                    flags,
+                    cx.now,
+                    outgoing.ttl,
+                    pending_totals.count,
+                    pending_totals.bytes + bytes,
+                );
                 if entry.is_some() && is_stored {
                     return entry;
                 }

@@ -541,13 +541,7 @@ fn action_for_dormant_session(
         return Some(FastPathAction::Drop);
     }
     session
-        .new_durable_entry(
-            flags,
-            now,
-            publish.ttl(),
-            publish.total_bytes(),
-            rules::PendingTotals::NONE,
-        )
+        .new_durable_entry(flags, now, publish.ttl(), 0, publish.total_bytes())
         .map(FastPathAction::Enqueue)
 }
 
