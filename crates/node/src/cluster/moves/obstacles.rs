@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use menzil_cluster::{GroupId, NodeId};
 use menzil_core::Shard;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::losses::{self, TransientMessages};
 use crate::cluster::state::Cluster;
@@ -30,13 +30,20 @@ const IGNORED_BYTES: u64 = 8 << 20;
 /// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
 
+/// The node that an operator has chosen as the next leader of a group.
+#[derive(Deserialize, Serialize)]
+struct Target {
+    group: u64,
+    to: NodeId,
+}
+
 /// Registers the service that answers [`query_obstacles`] from other nodes, and that of [`announce_target`].
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let leader = Arc::clone(node);
     cluster
         .peers
-        .answer(TARGET_SERVICE, move |_, (group, to): (u64, NodeId)| {
-            forget_failure_with_other_target(&leader, GroupId(group), to);
+        .answer(TARGET_SERVICE, move |_, target: Target| {
+            forget_failure_with_other_target(&leader, GroupId(target.group), target.to);
             std::future::ready(())
         });
     let node = Arc::clone(node);
@@ -108,7 +115,7 @@ pub(crate) fn announce_target(node: &Node, cluster: &Cluster, group: GroupId, to
             cluster,
             vec![claim.leader],
             TARGET_SERVICE,
-            (group.0, to),
+            Target { group: group.0, to },
         );
     }
 }
